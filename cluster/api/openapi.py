@@ -14,6 +14,7 @@ from cluster.services.base.parameters import ReadQuery
 from quorate.wire.base import Answer, Items, Page, ReadAsDict
 from quorate.wire.cross_field_rules import GIVEN, NULL, FieldRules
 from quorate.wire.durable import VALUE_TYPES
+from quorate.wire.moves import describe_kinds
 
 # The order of the sections in /docs, most important first. Tags in neither list go in between.
 TAGS_FIRST = (
@@ -64,6 +65,8 @@ def build_document(table: Iterable[Endpoint], version: str) -> dict[str, Any]:
             endpoint, by_type, components
         )
     _tuples_as_lists(components)
+    if "Move" in components:
+        components["Move"]["description"] += f"\n\n`kind` is one of:\n\n{describe_kinds()}"
     query_types = {endpoint.query.__name__ for endpoint in endpoints} | {"Query"}
     return {
         "openapi": "3.1.0",

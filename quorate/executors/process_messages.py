@@ -155,8 +155,8 @@ class UsageReport(msgspec.Struct, array_like=True, tag="measured"):
 
 
 class StoreRequest(msgspec.Struct, array_like=True, tag="ask"):
-    """A request to the step store: a move (`move`, a `DurableRequest` as JSON), a read of the job's
-    `metadata`, or else a journal read."""
+    """A request to the step store: a move (`move`, an `AnyMove` as JSON), a read of the job's
+    `metadata`, `Store.begin` with `begin_release`, or else a journal read."""
 
     job_number: int
     attempt: int
@@ -165,6 +165,7 @@ class StoreRequest(msgspec.Struct, array_like=True, tag="ask"):
     after: int = 0
     news: bool = False
     metadata: bool = False
+    begin_release: str | None = None
 
 
 class DeadlinePostponed(msgspec.Struct, array_like=True, tag="deadline_postponed"):

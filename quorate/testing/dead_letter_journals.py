@@ -17,7 +17,7 @@ from cluster.machine.jobs.keys.dead_holders import may_have_had_effects
 from cluster.services.durable.steps import KINDS, fact_of, mark_of
 lazy from cluster.machine.state import State
 
-lazy from ..application.durable.step_store_interface import DurableRequest
+from ..wire.moves import CompletedMove, StepMove
 lazy from .eager_attempt_runner import Run
 
 
@@ -32,7 +32,7 @@ class DeadLetterJournals:
         known = self._rows.get(job_id)
         if known is not None and known[0] == run.assignment.attempt:
             return
-        records = [_record_of(move) for move in run.moves if move.kind in KINDS]
+        records = [_record_of(move) for move in run.moves if isinstance(move, StepMove)]
         records += [Record(b"", COMPLETED, event_number=UNDO_MARK) for _ in undo_ids]
         has_failed_effects = any(may_have_had_effects(self._state, each) for each in run.called_ids)
         if run.has_effects_outside_steps or has_failed_effects:
@@ -64,6 +64,6 @@ class DeadLetterJournals:
             functions.add(shown, record)
 
 
-def _record_of(move: DurableRequest) -> Record:
-    mark = mark_of(move.name, move.known if move.kind == "completed" else 0)
-    return Record(move.name, KINDS[move.kind], event=fact_of(move.events), event_number=mark)
+def _record_of(move: StepMove) -> Record:
+    mark = mark_of(move.name, move.result_mark if isinstance(move, CompletedMove) else 0)
+    return Record(move.name, KINDS[type(move)], event=fact_of(move.facts), event_number=mark)

@@ -16,11 +16,11 @@ from ..application.durable import step_names as names
 from ..application.durable.recorded_cancels_and_timeouts import interruption_of
 from ..application.durable.step_names import StepNameError
 from ..application.durable.step_result_encoding import StepRefused
-from ..application.durable.step_store_interface import DurableRequest
 from ..application.durable.unawaited_calls import NeverAwaited
 from ..clients import payloads
 from ..errors import ReplayDiverged
 from ..wire.durable import MoveAnswer, StepView
+from ..wire.moves import AnyMove, CloseMove, LeaveMove
 from .memory_mailbox import MemoryMailbox
 from .memory_step_store import MemoryStepStore
 from .mocked_steps import Diverged, ReplayScript, StepScript
@@ -72,9 +72,9 @@ class SnapshottingStore(MemoryStepStore):
         clone._listeners, clone.snapshots, clone.is_original = [], [], False
         return clone
 
-    async def send_move(self, move: DurableRequest) -> MoveAnswer:
+    async def send_move(self, move: AnyMove) -> MoveAnswer:
         answer = await super().send_move(move)
-        if self.is_original and move.kind not in ("leave", "close"):
+        if self.is_original and not isinstance(move, LeaveMove | CloseMove):
             self.snapshots.append(StepStoreSnapshot(move.name, self.copy()))
         return answer
 

@@ -18,13 +18,13 @@ from msgspec import Raw
 from ..application.attempts.exception_reports import exception_message
 from ..application.context import current
 from ..application.durable.calls_from_sync_functions import finish_from_thread
-from ..application.durable.step_store_interface import DurableRequest
 from ..application.durable.task_scope import call_unowned
 from ..clients import payloads
 from ..clients.texts.secret_masking import SecretMask
 from ..errors import BeginAgain, ReplayDiverged
 from ..executors import Tools, executor_in_process
 from ..wire.durable import REPLAY_DIVERGED, MoveAnswer
+from ..wire.moves import AgainMove, AnyMove, LeaveMove, LinkingMove
 from ..wire.shard_rules import SPANS_SHARDS
 from ..worker.report_queue import ReportQueue
 from ..worker.runner import Runner
@@ -140,7 +140,7 @@ class FailedAttempt(NamedTuple):
 
 
 EagerOutcome = CompletedAttempt | FailedAttempt | None  # None: the attempt was stopped
-ShardFault = Callable[[DurableRequest], str]
+ShardFault = Callable[[LinkingMove], str]
 
 
 class Run:
@@ -198,7 +198,7 @@ class Run:
         return {} if self._context is None else self._context.used_costs
 
     @property
-    def moves(self) -> list[DurableRequest]:
+    def moves(self) -> list[AnyMove]:
         return self._store.moves
 
     def _starts_undos_above(self) -> bool:
@@ -275,7 +275,7 @@ class Run:
         if not isinstance(error, BeginAgain):
             return None
         text = self._task._encode_payload(error.payload)
-        restart = DurableRequest("again", value=Raw(text))
+        restart = AgainMove(value=Raw(text))
         if self.shard_fault and (fault := self.shard_fault(restart)):
             return FailedAttempt(SPANS_SHARDS, fault, False, context.log_text())
         self._payload = text
@@ -385,14 +385,14 @@ class EagerStepStore(MemoryStepStore):
         super().listen(listener)
         self._loop = asyncio.get_running_loop()
 
-    async def send_move(self, move: DurableRequest) -> MoveAnswer:
-        if move.kind == "leave":
+    async def send_move(self, move: AnyMove) -> MoveAnswer:
+        if isinstance(move, LeaveMove):
             first_timeout = min((self.due_of(wait) for wait in self.waiting), default=math.inf)
-            is_for_event = first_timeout <= self.time() + move.seconds + CLOCK_SECONDS
+            is_for_event = first_timeout <= self.time() + move.idle_seconds + CLOCK_SECONDS
             self.idle = "leave" if is_for_event else "jump"
         answer = await super().send_move(move)
-        if move.kind == "leave" and not answer.code:
-            self._loop, self._listeners, self.away_seconds = None, [], move.seconds
+        if isinstance(move, LeaveMove) and not answer.code:
+            self._loop, self._listeners, self.away_seconds = None, [], move.idle_seconds
         return answer
 
     def deliver_messages(self) -> bool:

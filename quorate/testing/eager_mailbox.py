@@ -17,8 +17,8 @@ from cluster.machine.mailboxes import delivery
 from cluster.services.durable.child_job_submission import rejected_move_answer
 from cluster.services.durable.worker_mailbox_operations import mailbox_operation
 
-from ..application.durable.step_store_interface import DurableRequest
-from ..wire.durable import Move, MoveAnswer
+from ..wire.durable import MoveAnswer
+from ..wire.moves import MailboxMove, MoveId
 from .memory_mailbox import ReceivedMessage
 lazy from .memory_node import MemoryNode
 
@@ -42,14 +42,11 @@ class NodeMailbox:
         payload = Raw(bytes(message.payload))
         return ReceivedMessage(str(message.id), message.topic, payload, message.payload_types)
 
-    def apply(self, step_move: DurableRequest) -> MoveAnswer:
-        request = Move(
-            str(self._job_id), 1, 1, step_move.kind, value=step_move.value,
-            events=[*step_move.events], wait=step_move.wait, types=step_move.types,
-        )  # fmt: skip
+    def apply(self, step_move: MailboxMove) -> MoveAnswer:
+        move_id = MoveId(job_id=self._job_id, attempt=1, number=1)
         with self._lock:
             state = self._node.state
-            move = mailbox_operation(state.now_ms, self._job_id, request)
+            move = mailbox_operation(state.now_ms, move_id, step_move)
             assert isinstance(move, MailboxOperation)
             job = state.tables.jobs.get(self._job_id)
             code = 0 if job is None else delivery.apply_move(state, job, move, new_effects())

@@ -61,8 +61,9 @@ from cluster.settings import Settings
 
 from ..clients.connection.http1 import Response
 from ..wire.contracts import FitCheck
-from ..wire.durable import REPLAY_DIVERGED, Move
+from ..wire.durable import REPLAY_DIVERGED
 from ..wire.frames.from_node import Assignment
+from ..wire.moves import LinkingMove
 from ..wire.shards import BUCKETS
 from .dead_letter_journals import DeadLetterJournals
 from .hidden_mocks import mocks_hidden, wall_time
@@ -254,7 +255,7 @@ class MemoryNode(SingleNode):
         """Makes the node refuse what would cross a shard, like a cluster with several cells."""
         await self.proposer.propose(StoreShardMap(ShardMap(1, key, (HOME,), bytes(BUCKETS))))
 
-    async def shard_fault(self, job_id: int, move: Move) -> str:
+    async def shard_fault(self, job_id: int, move: LinkingMove) -> str:
         """Returns why the node would refuse a function's call, wait or restart, or ""."""
         try:
             return check_move(self.parts, job_id, move)

@@ -11,20 +11,40 @@ from msgspec.structs import replace
 
 from ..application.durable import step_names as names
 from ..application.durable.step_names import Name
-from ..application.durable.step_store_interface import DurableRequest, Store, SuspendTimeouts
+from ..application.durable.step_store_interface import Store, SuspendTimeouts
 from ..clients import payloads
 from ..clients.payloads import PayloadWithTypes
 from ..clients.values.codec import types_of
 from ..clients.values.events import types_of_event
 from ..wire.durable import UNCLAIMED_EVENT, MoveAnswer, StepsAnswer, StepView, size_fault
+from ..wire.moves import (
+    AgainMove,
+    AnyMove,
+    CloseMailboxMove,
+    CloseMove,
+    CompletedMove,
+    FailedMove,
+    GiveBackMove,
+    LeaveMove,
+    MissedMove,
+    PublishMove,
+    ReceiveMove,
+    RejectMove,
+    ReplyMove,
+    SleepMove,
+    SleptMove,
+    TriedMove,
+    ValueMove,
+    WaitMove,
+)
 from ..wire.questions import Asked
 from ..wire.shard_rules import SPANS_SHARDS
-from .memory_mailbox import MAILBOX_MOVES, MailboxBackend, MemoryMailbox
+from .memory_mailbox import MailboxBackend, MemoryMailbox
 
 IDLE = SuspendTimeouts(stay_seconds=0.001, held_seconds=0.001, away_seconds_min=0.0)
 NULL = Raw(b"null")
 WAITS = ("event", "message")
-ENDS = {"completed": "completed", "failed": "failed", "tried": "retrying"}
+STATUSES = {CompletedMove: "completed", FailedMove: "failed", TriedMove: "retrying"}
 
 
 class EventFromTest(NamedTuple):
@@ -64,12 +84,12 @@ class MemoryStepStore(Store):
         self.starts_undos: Callable[[], bool] = lambda: False  # See `StepsAnswer`.
         self.logged: list[int] = []  # The attempts whose log is kept.
         self.renewed_with: Raw | UnsetType = UNSET  # The payload of the latest BeginAgain.
-        self.moves: list[DurableRequest] = []  # Every operation, for tests to inspect.
+        self.moves: list[AnyMove] = []  # Every operation, for tests to inspect.
         self.on_stay: Callable[[Collection[asyncio.Task[Any]], float], bool] = lambda *_: True
         self.questions: dict[int, Asked] = {}  # Open questions, by wait number.
         self.answers: dict[bytes, Raw] = {}  # Prepared answers, by question name.
         self.mailbox: MailboxBackend = MemoryMailbox()
-        self.shard_fault: Callable[[DurableRequest], str] | None = None  # Why a wait is refused.
+        self.shard_fault: Callable[[WaitMove], str] | None = None  # Why a wait is refused.
         self._event_cursors: dict[str, int] = {}
         self._unclaimed: set[int] = set()  # The numbers of events that were given back.
         self._skipped_seconds = 0.0
@@ -185,49 +205,59 @@ class MemoryStepStore(Store):
         status = "waiting" if item.kind == "sleep" else item.status
         return replace(item, status=status, ended_at=None, due_seconds=remaining_seconds)
 
-    async def send_move(self, move: DurableRequest) -> MoveAnswer:
-        if self.shard_fault and move.kind == "wait" and (fault := self.shard_fault(move)):
+    async def send_move(self, move: AnyMove) -> MoveAnswer:
+        if self.shard_fault and isinstance(move, WaitMove) and (fault := self.shard_fault(move)):
             return MoveAnswer(SPANS_SHARDS, fault)
         self.moves.append(move)
-        if move.value is not UNSET and (fault := size_fault(len(bytes(move.value)))):
+        value = move.value if isinstance(move, ValueMove) and move.value is not UNSET else NULL
+        if fault := size_fault(len(bytes(value))):
             return MoveAnswer("payload_too_large", fault)
-        if move.kind == "leave":
-            return self._suspend(move)
-        if move.kind in MAILBOX_MOVES:
-            return self._give_back(move) if move.known else self.mailbox.apply(move)
-        if move.kind in ("wait", "receive"):
-            self._open_wait(move)
-        elif move.kind == "missed":
-            matches = [item for item in self.waiting if item.number == move.wait]
-            if not matches:
-                return MoveAnswer("news")
-            self._end_wait(matches[0], "missed")
-            return MoveAnswer(number=len(self.ended))
-        elif move.kind == "again":
-            self.ended, self.waiting, self.renewed_with = self.take_unclaimed(), [], move.value
-            self.restarts += 1
-        elif move.kind == "close":
-            self.waiting = [item for item in self.waiting if item.number != move.wait]
-        elif move.kind in ("sleep", "slept"):
-            value = move.value if move.value is not UNSET else NULL
-            number = self._add_record(move.name, "sleep", "completed", value, move.began)
-            self._due_times[number] = self.time() + move.seconds
-            return MoveAnswer(number=number)
-        else:
-            value = move.value if move.value is not UNSET else NULL
-            number = self._add_record(
-                move.name, "step", ENDS[move.kind], value, move.began, types=move.types
-            )
-            if move.kind == "tried":
-                retry_delay = move.pause if move.pause is not None else self.retry_seconds
-                self._due_times[number] = self.time() + retry_delay
-                return MoveAnswer(seconds=retry_delay, number=number)
-            return MoveAnswer(number=number)
+        return self._apply(move, value)
+
+    def _apply(self, move: AnyMove, value: Raw) -> MoveAnswer:
+        match move:
+            case CompletedMove() | FailedMove() | TriedMove():
+                return self._save_step(move, value)
+            case SleepMove() | SleptMove():
+                number = self._add_record(move.name, "sleep", "completed", value, move.began)
+                self._due_times[number] = self.time() + move.seconds
+                return MoveAnswer(number=number)
+            case WaitMove() | ReceiveMove():
+                self._open_wait(move)
+            case MissedMove():
+                return self._time_out(move)
+            case CloseMove():
+                self.waiting = [item for item in self.waiting if item.number != move.wait_number]
+            case LeaveMove():
+                return self._suspend(move)
+            case AgainMove():
+                self.ended = self.take_unclaimed()
+                self.waiting = []
+                self.renewed_with = move.value
+                self.restarts += 1
+            case GiveBackMove() if move.event_record:
+                self._unclaimed.add(move.event_record)
+            case ReplyMove() | RejectMove() | GiveBackMove() | PublishMove() | CloseMailboxMove():
+                return self.mailbox.apply(move)
+            case _:
+                raise TypeError(f"Only a cluster takes a {type(move).__name__}.")
         return MoveAnswer()
 
-    def _give_back(self, move: DurableRequest) -> MoveAnswer:
-        self._unclaimed.add(move.known)
-        return MoveAnswer()
+    def _save_step(self, move: CompletedMove | FailedMove | TriedMove, value: Raw) -> MoveAnswer:
+        status = STATUSES[type(move)]
+        number = self._add_record(move.name, "step", status, value, move.began, types=move.types)
+        if not isinstance(move, TriedMove):
+            return MoveAnswer(number=number)
+        retry_delay = move.pause if move.pause is not None else self.retry_seconds
+        self._due_times[number] = self.time() + retry_delay
+        return MoveAnswer(seconds=retry_delay, number=number)
+
+    def _time_out(self, move: MissedMove) -> MoveAnswer:
+        matches = [item for item in self.waiting if item.number == move.wait_number]
+        if not matches:
+            return MoveAnswer("news")
+        self._end_wait(matches[0], "missed")
+        return MoveAnswer(number=len(self.ended))
 
     def take_unclaimed(self) -> list[StepView]:
         """Removes and returns the events that were delivered only to cancelled waits. They become
@@ -238,28 +268,33 @@ class MemoryStepStore(Store):
             for new, old in enumerate(numbers, 1)
         ]
 
-    def _suspend(self, move: DurableRequest) -> MoveAnswer:
-        if move.known != sum(item.kind in WAITS and not _is_missed(item) for item in self.ended):
+    def _suspend(self, move: LeaveMove) -> MoveAnswer:
+        ended_waits = sum(item.kind in WAITS and not _is_missed(item) for item in self.ended)
+        if move.ended_waits != ended_waits:
             return MoveAnswer("news")
         if self.idle == "leave":
-            self.away_until = self.time() + move.seconds
+            self.away_until = self.time() + move.idle_seconds
             return MoveAnswer()
         if self.idle == "jump":
-            self.jump(move.seconds)
+            self.jump(move.idle_seconds)
         return MoveAnswer("news")
 
-    def _open_wait(self, move: DurableRequest) -> None:
-        kind = "message" if move.kind == "receive" else "event"
+    def _open_wait(self, move: WaitMove | ReceiveMove) -> None:
         wait = StepView(
-            msgspec.json.decode(move.name), kind, "waiting", move.wait, move.began,
-            event="\n".join(move.events), seconds=move.seconds,
-        )  # fmt: skip
-        self._due_times[move.wait] = self.time() + move.seconds
+            name=msgspec.json.decode(move.name),
+            kind="message" if isinstance(move, ReceiveMove) else "event",
+            status="waiting",
+            number=move.wait_number,
+            began=move.began,
+            event="\n".join(move.awaited_names),
+            seconds=move.timeout_seconds,
+        )
+        self._due_times[wait.number] = self.time() + move.timeout_seconds
         self.waiting.append(wait)
         if move.question is not None:
-            self.questions[move.wait] = move.question
+            self.questions[wait.number] = move.question
             if (value := self.answers.get(move.name)) is not None:
-                self.answer(move.wait, value)
+                self.answer(wait.number, value)
         elif self._take_event(wait):
             self._notify()
 
@@ -293,16 +328,31 @@ class MemoryStepStore(Store):
         self._add_record(names.read(wait.name), wait.kind, status, value, wait.began, event, by)
 
     def _add_record(
-        self, name: bytes, kind: str, status: str,
-        value: Raw = NULL, began: int = 0, event: str = "", by: str = "", types: str = "",
-    ) -> int:  # fmt: skip
+        self,
+        name: bytes,
+        kind: str,
+        status: str,
+        value: Raw = NULL,
+        began: int = 0,
+        event: str = "",
+        by: str = "",
+        types: str = "",
+    ) -> int:
         number = len(self.ended) + 1
         self.ended.append(
             StepView(
-                msgspec.json.decode(name), kind, status, number, began, value, event or None,
-                ended_at=_to_datetime(self.time()), by=by or None, result_types=types or UNSET,
+                name=msgspec.json.decode(name),
+                kind=kind,
+                status=status,
+                number=number,
+                began=began,
+                result=value,
+                event=event or None,
+                ended_at=_to_datetime(self.time()),
+                by=by or None,
+                result_types=types or UNSET,
             )
-        )  # fmt: skip
+        )
         return number
 
 

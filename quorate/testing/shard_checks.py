@@ -9,8 +9,8 @@ from ..application.durable.step_result_encoding import StepRefused
 from ..application.shard_key import placement_of
 from ..wire import shard_rules as rules
 from ..wire.jobs import JobRequest
+from ..wire.moves import WaitMove
 from ..wire.shard_rules import SHARDED, Shard
-lazy from ..application.durable.step_store_interface import DurableRequest
 lazy from ..application.tasks import Task
 lazy from .stub_context import ContextStub
 
@@ -24,7 +24,7 @@ def check_shards(task: Task[Any], payload: bytes, stub: ContextStub) -> None:
         other = task.app.tasks.get(job.name)
         return rules.declared_shard(job, key, None if other is None else placement_of(other, key))
 
-    def fault_of_wait(move: DurableRequest) -> str:
+    def fault_of_wait(move: WaitMove) -> str:
         is_refused = move.events and placement_of(task, key).placement == SHARDED
         return rules.event_fault(task.name, key) if is_refused else ""
 

@@ -21,10 +21,10 @@ from ..wire.durable import FunctionStart, MoveAnswer, StepsAnswer
 from ..wire.frames import encode
 from ..wire.frames.from_node import Answered, Begun, Saved
 from ..wire.frames.from_worker import MOVES_BYTES_MAX, STEPS_AT_ONCE
+from ..wire.moves import AnyMove, CompletedMove
 from .frame_decoding import AttemptKey
 
 if TYPE_CHECKING:
-    from ..application.durable.step_store_interface import DurableRequest
     from .step_store import StepLink, WorkerStepStore
 
 
@@ -41,7 +41,7 @@ class PendingMove(Struct):
     """A move in flight, with its sequence `number` and the future for its response."""
 
     store: WorkerStepStore
-    move: DurableRequest
+    move: AnyMove
     answer: asyncio.Future[MoveAnswer]
     number: int
 
@@ -130,8 +130,9 @@ class StepOutbox:
             job_id, attempt = store.key
             while store.waiting:
                 move = store.waiting[0][0]
-                needs_request = move.kind != "completed" or move.is_shown or move.events
-                if needs_request or not isinstance(move.value, Raw):
+                if not isinstance(move, CompletedMove):
+                    break
+                if move.is_undo or move.facts or not isinstance(move.value, Raw):
                     break
                 result = bytes(move.value)
                 if (result_size := len(result)) > RESULT_BYTES_MAX:
@@ -139,7 +140,8 @@ class StepOutbox:
                 pending_moves.append(store.take())
                 took_ms = round(move.seconds * 1000)
                 name = move.name
-                item = job_id, attempt, store.number, name, result, move.began, took_ms, move.known
+                mark = move.result_mark
+                item = job_id, attempt, store.number, name, result, move.began, took_ms, mark
                 if move.types:
                     size += len(move.types)
                 items.append((*item, move.types) if move.types else item)

@@ -1,8 +1,11 @@
 """The OpenAPI document describes the values that workers of durable functions exchange."""
 
+from typing import get_args
+
 import pytest
 from msgspec import Raw, json
 
+from cluster.api.durable.steps import routes
 from cluster.api.openapi import build_document
 from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     JobEnd,
@@ -13,8 +16,9 @@ from quorate.application.durable.function_attempt import CAPACITY_CODES
 from quorate.application.durable.recorded_cancels_and_timeouts import SavedInterruption
 from quorate.application.durable.saved_errors import encode_error
 from quorate.application.durable.step_store_interface import JOB_LOST_CODES
-from quorate.wire.durable import MOVE_CODES, REPLAY_DIVERGED, Move
+from quorate.wire.durable import MOVE_CODES, REPLAY_DIVERGED, Kind, Move
 from quorate.wire.durable_values import CUT_OFF, CallOutcome, RetryState
+from quorate.wire.moves import TYPES_BY_KIND
 
 jsonschema = pytest.importorskip("jsonschema")
 
@@ -46,3 +50,11 @@ def test_the_outcome_of_a_call_has_every_field_that_nodes_write() -> None:
 
 def test_the_error_type_that_stops_a_job_is_described() -> None:
     assert REPLAY_DIVERGED in str(Move.__doc__)
+
+
+def test_each_kind_of_move_is_described_with_its_fields_on_the_wire() -> None:
+    schemas = build_document(routes, "0")["components"]["schemas"]
+    description = schemas["Move"]["description"]
+    assert all(f"* `{kind}`: " in description for kind in get_args(Kind))
+    names = {name for each in TYPES_BY_KIND.values() for name in each.__struct_fields__}
+    assert [name for name in names - {*Move.__struct_fields__} if f"`{name}`" in description] == []

@@ -3850,38 +3850,7 @@ export interface components {
         /**
          * Move
          * @description One operation of a durable function's attempt. Moves are numbered from 1, and a repeated
-         *     `number` is applied once. `kind` is one of:
-         *
-         *     * `completed`, `failed`, `tried`: a step ended after `seconds`, with the result or error in
-         *       `value`. `pause` is the step's own delay before its next try. If `value` has
-         *       `keeps_backoff`, a longer backoff applies instead. If `completed` has `known`,
-         *       the result is a random value, which a retry with another payload keeps. For `tried`,
-         *       `known` counts the step's failures. So it does for `failed` if the step has run out of
-         *       retries, and the answer may then have `uses_no_retry`. `events` may say that a step was
-         *       `declined` on its only try, or that its decline or undo `settles key`.
-         *     * `sleep`: a sleep of `seconds` begins. `slept` records its end if other work ran concurrently.
-         *     * `wait`: a wait of up to `seconds` begins, for one of `events` or an answer to `question`.
-         *     * `missed`: the wait identified by the field `wait` timed out. `close` abandons such a wait.
-         *     * `call`: submits the job in `value` (a CallRequest) and waits for it. `close` cancels that job.
-         *       With `known`, a call that needs a lock whose holder waits for the caller gets `lock_circle`.
-         *       Without it, that holder gives up its locks.
-         *     * `leave`: the function is idle for `seconds`, unless more than `known` waits have ended.
-         *       If steps wait, `value` describes them.
-         *     * `again`: the job restarts with `value` as its payload.
-         *     * `begin`: the attempt runs a durable function; `value` is a `FunctionStart`. A cancellation
-         *       then only adds a `cancellation` record and wakes the function. The job ends when an attempt
-         *       fails with the error type `cancelled`.
-         *     * `token`: asks for a token of the job's rate limits for the step `name`. If the answer has
-         *       `seconds`, there is none: ask again after that time. Ask only after an answer has had
-         *       `needs_tokens`.
-         *     * `clean_up`: saves a record that has the same effect on cancellations.
-         *     * `receive`: waits for a message whose topic is in `events`.
-         *     * `reply`, `reject`: answers the message whose id is `wait`, with `value`.
-         *     * `give_back`: makes that message unread again if this attempt ends or restarts the job. The id
-         *       0 withdraws earlier `give_back` moves. With `known`, it applies to the event in that record,
-         *       which a restart then keeps under the name `["(unclaimed event)", N]`.
-         *     * `publish`: sets the state named in `events` to `value`.
-         *     * `close_mailbox`: further messages are refused.
+         *     `number` is applied once. The meaning of the other fields depends on `kind`.
          *
          *     `completed`, `reply` and `publish` may have the `types` of their `value`. A function whose steps
          *     have types runs only on workers with the capability `types`.
@@ -3891,6 +3860,47 @@ export interface components {
          *
          *     An attempt whose code does not match the saved steps fails with the error type `ReplayDiverged`,
          *     as a postponement. The job then stops without using a retry, and keeps its waits and calls.
+         *
+         *     `kind` is one of:
+         *
+         *     * `completed`: A step has returned `value` after `seconds`. If `known` is 1, the result is a random
+         *       value, which a retry with another payload keeps. For an undo, `events` may say `settles key`.
+         *     * `tried`: A try of a step has failed after `seconds`, and the step will run again. `value` is a
+         *       RetryState, and `known` counts the step's failures. `pause` is the step's own delay before
+         *       its next try. If `value` has `keeps_backoff`, a longer backoff applies instead.
+         *     * `failed`: A step has failed permanently after `seconds`, and `value` is a SavedError. If the step has
+         *       run out of retries, `known` counts its failures. The answer may then have `uses_no_retry`,
+         *       and `pause` is the step's own delay before that further try. `events` may say that the step was
+         *       `declined` on its only try, or that its decline `settles key`.
+         *     * `sleep`: A sleep of `seconds` begins.
+         *     * `slept`: A sleep has ended. The function sends this move only if other work ran concurrently.
+         *     * `token`: Asks for a token of the job's rate limits for the step `name`. If the answer has `seconds`,
+         *       there is no token: ask again after that time. Ask only after an answer has had
+         *       `needs_tokens`.
+         *     * `wait`: A wait of up to `seconds` begins, for one of `events` or for an answer to `question`.
+         *       The worker chooses `wait`, which identifies the wait.
+         *     * `receive`: A wait of up to `seconds` begins, for a message whose topic is in `events`.
+         *       `wait` identifies the wait.
+         *     * `call`: Submits the job in `value` (a CallRequest) and waits for it. `wait` identifies the
+         *       wait. With `known`, a call that needs a lock whose holder waits for the caller gets
+         *       `lock_circle`. Without it, that holder gives up its locks.
+         *     * `missed`: The wait that `wait` identifies has timed out.
+         *     * `close`: Abandons the wait that `wait` identifies. For a call, it cancels the called job.
+         *     * `begin`: The attempt runs a durable function, and `value` is a FunctionStart. A cancellation then only
+         *       adds a `cancellation` record and wakes the function. The job ends when an attempt fails with the
+         *       error type `cancelled`.
+         *     * `clean_up`: Saves a record that has the same effect on cancellations as the move `begin`.
+         *     * `leave`: Suspends the function for `seconds`, unless more than `known` waits have ended. If
+         *       steps wait, `value` is a Suspension that describes them.
+         *     * `again`: The job restarts with `value` as its payload.
+         *     * `reply`: Answers the message whose id is `wait` with `value`.
+         *     * `reject`: Rejects the message whose id is `wait`. `value` is the reason.
+         *     * `give_back`: Makes the message whose id is `wait` unread again if this attempt ends or restarts the
+         *       job. The id 0 withdraws earlier `give_back` moves. With `known`, the move applies to the
+         *       event in the record with that number, which a restart then keeps under the name
+         *       `["(unclaimed event)", N]`.
+         *     * `publish`: Sets the state that is named in `events` to `value`.
+         *     * `close_mailbox`: Further messages are refused.
          */
         Move: {
             job_id: string | number;

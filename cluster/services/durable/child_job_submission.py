@@ -43,7 +43,6 @@ from cluster.services.base.errors import (
     problem_from_rejection,
     require_level,
 )
-from cluster.services.base.job_ids import parse_job_id
 from cluster.services.jobs.admission import admit_call, ahead_of_backlog, count_by_queue, quotas_of
 from cluster.services.jobs.declared_task_defaults import with_defaults
 from cluster.services.jobs.description_and_metadata import notes_of
@@ -55,6 +54,7 @@ from cluster.services.jobs.step_journal_queries import other_names
 from cluster.services.jobs.submitting_job import call_with_parent
 from cluster.services.jobs.unique_key_scoping import scope_unique_keys
 from quorate.wire import durable as wire
+from quorate.wire.moves import CallMove, MoveId, ValueMove
 from quorate.wire.parsing.encoded_attributes import caller_as_creator
 from quorate.wire.parsing.job_fields import METADATA_MAX
 from quorate.wire.parsing.stored_secret_references import escape_text_refs
@@ -94,7 +94,7 @@ REJECTION_ERRORS = {
 _decode_call_request = BodyDecoder(wire.CallRequest, optional=False).decode
 
 
-def with_data_quoted(move: wire.Move) -> wire.Move:
+def with_data_quoted[M: ValueMove](move: M) -> M:
     """Quotes the text in a durable function's request to call a job or to begin again, so that it
     neither refers to a secret nor is filled in with a run's time."""
     if not isinstance(move.value, Raw):
@@ -104,15 +104,15 @@ def with_data_quoted(move: wire.Move) -> wire.Move:
 
 
 async def build_child_call(
-    node: NodeParts, queue: str, move: wire.Move
+    node: NodeParts, queue: str, move_id: MoveId, move: CallMove
 ) -> tuple[Call, list[QuotaDemand]]:
     """Validates a durable function's request to start a child job, and builds its `Call` for the
     log. `queue` is the parent's queue. Also returns the quotas to reserve until the call is
     committed. Raises ProblemError.
     """
-    with acting_as_job(node, queue, parse_job_id(move.job_id)):
+    with acting_as_job(node, queue, move_id.job_id):
         try:
-            command = await _call_command(node, move)
+            command = await _call_command(node, move_id, move)
         except ProblemError as problem:  # The function gets only the text, so add the field to it.
             field = (problem.pointer or "").removeprefix("/job").removeprefix("/")
             raise ProblemError(problem.code, f"{field}: {problem.detail}".lstrip(": ")) from None
@@ -135,14 +135,14 @@ def acting_as_job(node: NodeParts, queue: str, caller: int) -> Iterator[None]:
         PRINCIPAL.reset(token)
 
 
-async def _call_command(node: NodeParts, move: wire.Move) -> Call:
+async def _call_command(node: NodeParts, move_id: MoveId, move: CallMove) -> Call:
     settings = node.settings
     request = _decode_call_request(bytes(move.value) if isinstance(move.value, Raw) else b"", None)
     enforce_rules(request.job, "/job")
     request.job = with_defaults(node, request.job)
     request.undo = request.undo and with_defaults(node, request.undo)
     own_names = {*(request.job.metadata or ())}
-    _inherit(node, parse_job_id(move.job_id), request)
+    _inherit(node, move_id.job_id, request)
     inherited = [name for name in request.job.metadata or () if name not in own_names]
     groups = [single_job_group(request.job, node.clock.now_ms(), settings)]
     if request.detached:
@@ -151,11 +151,10 @@ async def _call_command(node: NodeParts, move: wire.Move) -> Call:
     groups = ahead_of_backlog(node, groups, is_awaited=True)
     await scope_unique_keys(node, groups)
     linked = await with_resolved_dependencies(node, groups[0], {})
-    wait = Wait(move.wait, bytes(move.name), 0, (), move.began)
+    wait = Wait(number=move.wait_number, name=move.name, began=move.began)
     undo = callback_of(request.undo, "/undo", settings)
-    move_identity = parse_job_id(move.job_id), move.attempt, move.number
     notes = notes_of(request.job)
-    call = Call(*move_identity, wait, [linked], keys_of(request.job), undo, notes=notes)
+    call = Call(*move_id, wait, [linked], keys_of(request.job), undo, notes=notes)
     call = call_with_parent(node, call, inherited)
     if request.detached:
         return replace(call, is_detached=True)
@@ -164,9 +163,9 @@ async def _call_command(node: NodeParts, move: wire.Move) -> Call:
             raise ProblemError("validation", "`must_finish` needs an `undo`")
         call = replace(call, must_finish=True)
     if request.stream:
-        next_number = node.live.streams.next_chunk_number(call.job_id, move.attempt)
+        next_number = node.live.streams.next_chunk_number(call.job_id, move_id.attempt)
         call = replace(call, streams_after=next_number - 1)
-    if move.known and node.raft.state.level >= LEVEL_19:
+    if move.stops_for_locks and node.raft.state.level >= LEVEL_19:
         _require_no_lock_cycle(node, call)
         call = replace(call, stops_for_locks=True)
     return replace(call, other_names=await other_names(node, call.job_id, wait.name))
@@ -218,17 +217,19 @@ def rejected_move_answer(code: int) -> wire.MoveAnswer:
 
 
 async def retry_call_with_history(
-    node: NodeParts, worker_id: int, move: wire.Move
+    node: NodeParts, worker_id: int, move_id: MoveId, move: CallMove
 ) -> wire.MoveAnswer:
     """Retries a call that refers to finished jobs, after looking up their outcomes in the
     history."""
     for _ in range(LOOKUP_TRIES_MAX):
-        caller = wait_reasons.live_row(node.raft.state, parse_job_id(move.job_id))
+        caller = wait_reasons.live_row(node.raft.state, move_id.job_id)
         if caller is None:
             return rejected_move_answer(Rejected.STALE_ATTEMPT)
         try:
             move = with_data_quoted(move)
-            command, quotas = await build_child_call(node, caller.spec_row.spec.queue, move)
+            command, quotas = await build_child_call(
+                node, caller.spec_row.spec.queue, move_id, move
+            )
             command = replace(command, end=await _key_holder_outcome(node, command))
             async with node.quota_reservations.reserved(quotas):
                 result: PerJobCodes = await propose(node, AdvanceFunctions(worker_id, [command]))
@@ -255,9 +256,14 @@ async def _key_holder_outcome(node: NodeParts, call: Call) -> Record | None:
         return None
     outcome = encode_outcome(
         JobEnd(
-            str(view.id), view.spec.name, lifecycle.STATUS[view.state], view.attempt,
-            view.error_type or None, view.error_message or None, Raw(output_as_json(view.output)),
+            id=str(view.id),
+            name=view.spec.name,
+            status=lifecycle.STATUS[view.state],
+            attempt=view.attempt,
+            error_type=view.error_type or None,
+            error_message=view.error_message or None,
+            output=Raw(output_as_json(view.output)),
         )
-    )  # fmt: skip
+    )
     kind = ENDED if view.state == lifecycle.COMPLETED else JOB_UNSUCCESSFUL
     return Record(b"null", kind, decrypt_payload(node, outcome), types=view.output_types)

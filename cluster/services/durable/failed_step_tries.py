@@ -21,6 +21,7 @@ from cluster.services.jobs.lookup_and_listing import parse_worker_id
 from quorate.wire import decoders
 from quorate.wire import durable as wire
 from quorate.wire.durable_values import FailedOn, Suspension
+from quorate.wire.moves import FailedMove, FailureMove, LeaveMove, MoveId, ValueMove
 
 
 class _Report(Struct):
@@ -32,19 +33,19 @@ class _Report(Struct):
 
 
 def answer_failed_try(
-    node: NodeParts, job_id: int, move: wire.Move, answer: wire.MoveAnswer
+    node: NodeParts, move_id: MoveId, move: FailureMove, answer: wire.MoveAnswer
 ) -> wire.MoveAnswer:
     """Counts a saved `tried` or `failed` move against its worker, and completes its answer."""
-    job = wait_reasons.live_row(node.raft.state, job_id)
-    if job is None or job.state != lifecycle.RUNNING or job.attempt != move.attempt:
+    job = wait_reasons.live_row(node.raft.state, move_id.job_id)
+    if job is None or job.state != lifecycle.RUNNING or job.attempt != move_id.attempt:
         return answer
     report = _decode(move, _Report) or _Report()
-    if move.known and not report.is_postponed:
+    if move.failures and not report.is_postponed:
         took_ms = round(move.seconds * 1000)
         node.registry.rests.note_failed_step(job, report.type, took_ms)
     if outage_error(move) is not None:
         node.registry.note_outage(job)
-    if move.kind != "tried" and not answer.uses_no_retry:
+    if isinstance(move, FailedMove) and not answer.uses_no_retry:
         return answer
     if _must_suspend(node, job, report, answer):
         return replace(answer, suspends=True)
@@ -71,7 +72,7 @@ def _avoids_its_worker(node: NodeParts, job: Job, report: _Report) -> bool:
     return bool(avoided & session.bit)
 
 
-def with_waiting_steps(leave: Leave, move: wire.Move, level: int) -> Leave:
+def with_waiting_steps(leave: Leave, move: LeaveMove, level: int) -> Leave:
     """Adds what a suspending function says about its waiting steps."""
     suspension = _decode(move, Suspension) or Suspension()
     failed_tries = None if suspension.failed_on is None else _failed_tries(suspension.failed_on)
@@ -92,7 +93,7 @@ def _failed_tries(failed_on: FailedOn) -> FailedTries:
     return FailedTries(tuple(sorted(worker_ids)), failed_on.is_last)
 
 
-def _decode[T](move: wire.Move, kind: type[T]) -> T | None:
+def _decode[T](move: ValueMove, kind: type[T]) -> T | None:
     """Returns the move's value, or None if it has another form. Nodes accept any JSON value."""
     if move.value is UNSET:
         return None

@@ -24,6 +24,7 @@ from cluster.services.access.proposing import propose
 from quorate.wire import decoders
 from quorate.wire import durable as wire
 from quorate.wire.durable_values import FailedOn, RetryState
+from quorate.wire.moves import FailedMove, FailureMove
 
 # A worker suspends a function whose wait is at least two seconds long. The function then gives up
 # its place, and resumes under the lowered limit.
@@ -43,7 +44,7 @@ class StepError(Struct):
     failed_on: FailedOn | UnsetType = UNSET
 
 
-def step_error(move: wire.Move) -> StepError:
+def step_error(move: FailureMove) -> StepError:
     """Returns the error of a failed try. It is empty if the worker has sent another value."""
     try:
         return decoders.decode(b"{}" if move.value is UNSET else move.value, type=StepError)
@@ -51,9 +52,9 @@ def step_error(move: wire.Move) -> StepError:
         return StepError()
 
 
-def outage_error(move: wire.Move) -> StepError | None:
+def outage_error(move: FailureMove) -> StepError | None:
     """Returns the error of a failed try, if it is retryable and indicates an outage."""
-    if move.kind not in ("tried", "failed") or not move.known:
+    if not move.failures:
         return None
     error = step_error(move)
     return error if error.is_outage or is_outage_error(error.type) else None
@@ -80,7 +81,7 @@ class StepOutages:
         self._free_tries = Counter[int]()  # by job, for the moves that are not saved yet
 
     async def count(
-        self, move: wire.Move, save: Save, pause_ms: int
+        self, move: FailureMove, save: Save, pause_ms: int
     ) -> tuple[JournalOperation, wire.MoveAnswer]:
         """Counts the move if it reports an outage. Returns the operation to propose, and the answer
         for the case that it is applied. Raises ProblemError."""
@@ -90,7 +91,7 @@ class StepOutages:
             return unchanged
         await self._propose_counts(save)
         job = self._running_job(save)
-        has_no_retries = move.kind == "failed" and move.known == 1
+        has_no_retries = isinstance(move, FailedMove) and move.failures == 1
         is_undo = save.record.event_number > 0  # An undo has a day's worth of retries.
         if job is None or has_no_retries or is_undo:
             return unchanged
@@ -105,7 +106,7 @@ class StepOutages:
         elif not self._has_free_try(job):
             return unchanged
         self._free_tries[save.job_id] += 1
-        tried = RetryState(move.known - 1, error.type, error.message, failed_on=error.failed_on)
+        tried = RetryState(move.failures - 1, error.type, error.message, failed_on=error.failed_on)
         record = replace(
             save.record,
             kind=TRIED,

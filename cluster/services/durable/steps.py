@@ -66,11 +66,14 @@ from cluster.services.durable.failed_step_tries import answer_failed_try, with_w
 from cluster.services.durable.step_outages import StepOutages, step_error, with_free_try
 from cluster.services.durable.step_tokens import answer_token_moves, needs_tokens
 from cluster.services.durable.undos_at_stake import starts_undos
-from cluster.services.durable.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
+from cluster.services.durable.worker_mailbox_operations import (
+    mailbox_operation,
+    require_valid_names,
+)
 from cluster.services.jobs.job_options import checked_types, require_valid_types
 from cluster.services.jobs.lookup_and_listing import find_job, parse_worker_id
 from cluster.services.jobs.request_to_job_groups import payload_of
-from cluster.services.jobs.shards_of_stored_jobs import LINKING_MOVES, check_move
+from cluster.services.jobs.shards_of_stored_jobs import check_move
 from cluster.services.jobs.step_journal_queries import (
     decode_step_name,
     find_step_journal,
@@ -96,6 +99,31 @@ from quorate.wire.durable_values import (
     SKIPPED,
     TIME_RESULT,
 )
+from quorate.wire.moves import (
+    AgainMove,
+    AnyMove,
+    BeginMove,
+    CallMove,
+    CleanUpMove,
+    CloseMove,
+    CompletedMove,
+    FailedMove,
+    FailureMove,
+    LeaveMove,
+    LinkingMove,
+    MailboxMove,
+    MissedMove,
+    MoveId,
+    PublishMove,
+    ReceiveMove,
+    SleepMove,
+    SleptMove,
+    StepMove,
+    TriedMove,
+    ValueMove,
+    WaitMove,
+    from_wire,
+)
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD
 from quorate.wire.retry_backoff import retry_delay_ms
 
@@ -104,11 +132,11 @@ TRIES_MAX = 1_000_000
 # The workers' protocol lacks these codes, and a worker would take them for permanent.
 PASSING_ERRORS = ("disk_full", "not_ready")
 FAR_DEADLINE_ROUNDING_MS = 30 * 86_400_000
-KINDS = {
-    "completed": records.COMPLETED,
-    "failed": records.FAILED,
-    "tried": records.TRIED,
-    "clean_up": records.CLEAN_UP,
+KINDS: dict[type[StepMove], int] = {
+    CompletedMove: records.COMPLETED,
+    FailedMove: records.FAILED,
+    TriedMove: records.TRIED,
+    CleanUpMove: records.CLEAN_UP,
 }
 KIND_AND_STATUS = {
     records.COMPLETED: ("step", "completed"),
@@ -156,40 +184,46 @@ async def save_steps(node: NodeParts, body: wire.MovesRequest) -> wire.MovesAnsw
 
 
 async def _save_moves(node: NodeParts, worker_id: int, body: wire.MovesRequest) -> wire.MovesAnswer:
-    proposed, answers = list[tuple[int, JournalOperation]](), [wire.MoveAnswer()] * len(body.moves)
+    moves = [from_wire(request) for request in body.moves]
+    answers = [wire.MoveAnswer()] * len(moves)
+    proposed = list[tuple[int, JournalOperation]]()
     rejected_jobs = set[int]()  # Jobs with a rejected move. Their later moves are rejected too.
     codes, now_ms = list[int](), node.raft.now_ms
     outages: StepOutages | None = None  # Only a request with a failed try has it.
 
     async def propose_so_far() -> None:
-        moves = [operation for _, operation in proposed[len(codes) :]]
-        outcome = await _propose_moves(node, worker_id, moves)
+        operations = [operation for _, operation in proposed[len(codes) :]]
+        outcome = await _propose_moves(node, worker_id, operations)
         rejected_jobs.update(
-            operation.job_id for operation, code in zip(moves, outcome, strict=True) if code
+            operation.job_id for operation, code in zip(operations, outcome, strict=True) if code
         )
         codes.extend(outcome)
         await reservations.aclose()
 
     async with AsyncExitStack() as reservations:
-        for position, move in enumerate(body.moves):
+        for position, (request, move) in enumerate(zip(body.moves, moves, strict=True)):
+            job_id = parse_job_id(request.job_id)
+            move_id = MoveId(job_id, request.attempt, request.number)
             # A call is checked even after a rejection. Otherwise, if a thousand calls found the
             # queue full, all but the first would be resent at once, a thousand times over.
-            if (job_id := parse_job_id(move.job_id)) in rejected_jobs and move.kind != "call":
+            if job_id in rejected_jobs and not isinstance(move, CallMove):
                 answers[position] = rejected_move_answer(Rejected.AFTER_REFUSED)
                 continue
             try:
-                command, pause_ms, quotas = await _prepare_move(node, job_id, move, now_ms)
+                command, pause_ms, quotas = await _prepare_move(
+                    node, now_ms, request, move_id, move
+                )
                 answer = wire.MoveAnswer(seconds=pause_ms / 1000)
-                if move.kind in ("tried", "failed") and isinstance(command, Save):
+                if isinstance(move, FailureMove) and isinstance(command, Save):
                     outages = outages or StepOutages(node)
                     command, answer = await outages.count(move, command, pause_ms)
-                warning = check_move(node, job_id, move) if move.kind in LINKING_MOVES else ""
+                warning = check_move(node, job_id, move) if isinstance(move, LinkingMove) else ""
                 if quotas:
                     if not node.quota_reservations.has_room(quotas):
                         await propose_so_far()  # Otherwise it may wait for quota that it holds.
                     await reservations.enter_async_context(node.quota_reservations.reserved(quotas))
             except ProblemError as problem:
-                if problem.code not in CAPACITY_ERRORS or not _is_already_saved(node, job_id, move):
+                if problem.code not in CAPACITY_ERRORS or not _is_already_saved(node, move_id):
                     refusal = "overloaded" if problem.code in PASSING_ERRORS else problem.code
                     answers[position] = wire.MoveAnswer(refusal, problem.detail)
                     rejected_jobs.add(job_id)
@@ -203,27 +237,32 @@ async def _save_moves(node: NodeParts, worker_id: int, body: wire.MovesRequest) 
     saved = dict[int, list[int]]()  # the positions of the saved records, by job
     for (position, operation), code in zip(proposed, codes, strict=True):
         if code:
-            move = body.moves[position]
-            answers[position] = await _answer_rejection(node, worker_id, move, code)
+            answers[position] = await _answer_rejection(
+                node, worker_id, operation, moves[position], code
+            )
         elif isinstance(operation, Save):
             saved.setdefault(operation.job_id, []).append(position)
     _add_record_numbers(node, saved, answers)
     if outages is not None or node.registry.rests.has_failures:
-        _note_outcomes(node, body.moves, proposed, answers)
+        _note_outcomes(node, moves, proposed, answers)
     return wire.MovesAnswer(answers)
 
 
 async def _answer_rejection(
-    node: NodeParts, worker_id: int, move: wire.Move, code: int
+    node: NodeParts, worker_id: int, operation: JournalOperation, move: AnyMove, code: int
 ) -> wire.MoveAnswer:
-    if code == Rejected.JOB_OVER:
-        return await retry_call_with_history(node, worker_id, move)
+    if code == Rejected.JOB_OVER and isinstance(move, CallMove):
+        return await retry_call_with_history(node, worker_id, _id_of(operation), move)
     return rejected_move_answer(code)
+
+
+def _id_of(operation: JournalOperation) -> MoveId:
+    return MoveId(operation.job_id, operation.attempt, operation.number)
 
 
 def _note_outcomes(
     node: NodeParts,
-    moves: Sequence[wire.Move],
+    moves: Sequence[AnyMove],
     proposed: Sequence[tuple[int, JournalOperation]],
     answers: list[wire.MoveAnswer],
 ) -> None:
@@ -234,18 +273,18 @@ def _note_outcomes(
         answer = answers[position]
         if answer.code or not isinstance(operation, Save):
             continue
-        if move.kind in ("tried", "failed"):
-            answers[position] = answer_failed_try(node, operation.job_id, move, answer)
+        if isinstance(move, FailureMove):
+            answers[position] = answer_failed_try(node, _id_of(operation), move, answer)
         elif rests.has_failures:
             rests.note_saved_step(operation)
 
 
-def _is_already_saved(node: NodeParts, job_id: int, move: wire.Move) -> bool:
+def _is_already_saved(node: NodeParts, move_id: MoveId) -> bool:
     """Returns whether an earlier request, whose response was lost, already saved this move. The job
     that it called may have filled the queue, and a rejection would make the function call a second
     job later."""
-    row = node.raft.state.tables.functions.find(job_id)
-    return row is not None and row.attempt == move.attempt and move.number <= row.move_number
+    row = node.raft.state.tables.functions.find(move_id.job_id)
+    return row is not None and row.attempt == move_id.attempt and move_id.number <= row.move_number
 
 
 def _add_record_numbers(
@@ -297,114 +336,160 @@ async def _propose_moves(
 
 
 async def _prepare_move(
-    node: NodeParts, job_id: int, move: wire.Move, now_ms: int
+    node: NodeParts, now_ms: int, request: wire.Move, move_id: MoveId, move: AnyMove
 ) -> tuple[JournalOperation, int, Sequence[QuotaDemand]]:
-    """Validates a move. Returns its log record, the retry delay in ms, and the quotas to reserve.
-    Raises ProblemError if the move cannot be saved."""
-    job = wait_reasons.live_row(node.raft.state, job_id)
+    """Validates a move, which has arrived as `request`. Returns its log record, the retry delay in
+    ms, and the quotas to reserve. Raises ProblemError if the move cannot be saved."""
+    job = wait_reasons.live_row(node.raft.state, move_id.job_id)
     if job is None or not PRINCIPAL.get().sees(job.spec_row.spec.queue):
         raise ProblemError("unknown_job", "no running job has this id")
-    if len(bytes(move.name)) > wire.NAME_BYTES_MAX:
+    _require_valid_fields(node, request, with_classes=isinstance(move, CompletedMove))
+    spec = job.spec_row.spec
+    if isinstance(move, (ReceiveMove, MailboxMove)):
+        operation = mailbox_operation(now_ms, move_id, move)
+        if isinstance(move, PublishMove):
+            require_valid_names(request.events)  # The request may have further names.
+        return operation, 0, ()
+    if isinstance(move, BeginMove):
+        return _declaration(move_id, move), 0, ()
+    if isinstance(move, CallMove):
+        call, quotas = await build_child_call(node, spec.queue, move_id, with_data_quoted(move))
+        return call, 0, quotas
+    with acting_as_job(node, spec.queue, move_id.job_id):
+        if request.question is not None:
+            questions.validate_question(node, request.question)
+        pause_ms = _pause_ms(spec.retry, move) if isinstance(move, TriedMove) else 0
+        return _operation_of(node, now_ms, move_id, move, pause_ms), pause_ms, ()
+
+
+def _require_valid_fields(node: NodeParts, request: wire.Move, *, with_classes: bool) -> None:
+    """Checks the name, the size of the value and the types, whatever the move's kind is."""
+    if len(bytes(request.name)) > wire.NAME_BYTES_MAX:
         message = f"the name of a step has at most {wire.NAME_BYTES_MAX} bytes"
         raise ProblemError("payload_too_large", message)
     try:
-        json.decode(move.name)
+        json.decode(request.name)
     except DecodeError as error:
         message = f"the name of this step cannot be read ({error}): use a string as its name"
         raise ProblemError("validation", message) from None
-    if message := wire.size_fault(0 if move.value is UNSET else len(bytes(move.value))):
+    if message := wire.size_fault(0 if request.value is UNSET else len(bytes(request.value))):
         raise ProblemError("payload_too_large", message)
-    if move.types:
+    if request.types:
         require_level(node.raft.state.level, LEVEL_19, "the types of a value need")
-        require_valid_types(move.types, "/types", with_classes=move.kind == "completed")
-    if move.kind in MAILBOX_KINDS:
-        return mailbox_operation(now_ms, job_id, move), 0, ()
-    if move.kind == "begin":
-        return _declaration(job_id, move), 0, ()
-    spec = job.spec_row.spec
-    if move.kind in ("call", "again"):
-        move = with_data_quoted(move)
-    if move.kind == "call":
-        child_call, quotas = await build_child_call(node, spec.queue, move)
-        return child_call, 0, quotas
-    with acting_as_job(node, spec.queue, job_id):
-        if move.question is not None:
-            questions.validate_question(node, move.question)
-        return *_operation_of(node, now_ms, job_id, spec.retry, move), ()
+        require_valid_types(request.types, "/types", with_classes=with_classes)
 
 
-def _declaration(job_id: int, move: wire.Move) -> records.Declare:
+def _declaration(move_id: MoveId, move: BeginMove) -> records.Declare:
     try:
         start = decoders.decode(
             b"{}" if move.value is UNSET else move.value, type=wire.FunctionStart
         )
     except (DecodeError, UnicodeError) as error:
         raise ProblemError("validation", f"the value of `begin` is invalid: {error}") from None
-    return records.Declare(job_id, move.attempt, move.number, start.clean_up, start.release)
+    return records.Declare(*move_id, start.clean_up, start.release)
 
 
 def _operation_of(
-    node: NodeParts, now_ms: int, job_id: int, retry: RetrySpec, move: wire.Move
-) -> tuple[JournalOperation, int]:
-    """Converts a move to its log record. Also returns the retry delay of a failed step in ms."""
-    move_identity = job_id, move.attempt, move.number
-    name, took_ms = bytes(move.name), to_ms(move.seconds)
-    if move.kind == "leave":
-        if move.seconds >= wire.WAIT_SECONDS_MAX:  # The function has no deadline of its own.
-            now_ms -= (
-                now_ms % FAR_DEADLINE_ROUNDING_MS
-            )  # Rounding lets thousands of jobs share one timer.
-        leave = Leave(*move_identity, move.known, now_ms + took_ms)
-        if move.value is not UNSET:
-            leave = with_waiting_steps(leave, move, node.raft.state.level)
-        return leave, 0
-    if move.kind == "wait":
-        events = tuple(map(with_tenant, move.events))
-        if any(name.startswith(TOPIC_PREFIX) for name in events):
-            raise ProblemError("validation", "The name of an event must be printable.")
-        wait = Wait(move.wait, name, now_ms + took_ms if took_ms else 0, events, move.began)
-        return Await(*move_identity, wait, questions.question_of(move.question)), 0
-    if move.kind == "close":
-        return Close(*move_identity, move.wait), 0
-    if move.kind == "again":
-        return Renew(
-            *move_identity,
-            payload_of(move.value, node.settings),
-            checked_types(move.types, "/types"),
-        ), 0
-    value = NO_PAYLOAD if move.value is UNSET else bytes(move.value)
-    if move.kind in ("sleep", "slept"):
-        record = Record(name, records.SLEPT, value, move.began, now_ms + took_ms, took_ms)
-        return Save(*move_identity, record), 0
-    if move.kind == "missed":
-        functions = node.raft.state.tables.functions
-        row = functions.find(job_id)
-        expired_wait = None if row is None else functions.wait(row, move.wait)
-        kind = (
-            records.QUESTION_TIMED_OUT
-            if expired_wait is not None and expired_wait.question
-            else records.WAIT_TIMED_OUT
-        )
-        if expired_wait is not None:
-            took_ms = max(now_ms - expired_wait.opened_ms, 0)
-        record = Record(name, kind, b"", move.began, now_ms, took_ms)
-        return Save(*move_identity, record, move.wait), 0
-    pause_ms = 0
-    if move.kind == "tried":
-        pause_ms = _pause_ms(retry, move)
-    record = Record(name, KINDS[move.kind], value, move.began, now_ms + pause_ms, took_ms)
-    known = move.known if move.kind == "completed" else 0
-    mark = mark_of(name, known)
-    if move.kind == "tried" and not mark and node.raft.state.level >= LEVEL_19:
+    node: NodeParts, now_ms: int, move_id: MoveId, move: AnyMove, pause_ms: int
+) -> JournalOperation:
+    """Converts a move to its log record. `pause_ms` is the delay before a step's next try."""
+    match move:
+        case StepMove():
+            return Save(*move_id, _step_record(node, now_ms + pause_ms, move))
+        case SleepMove() | SleptMove():
+            return Save(*move_id, _sleep_record(now_ms, move))
+        case WaitMove():
+            return Await(*move_id, _wait_of(now_ms, move), questions.question_of(move.question))
+        case MissedMove():
+            record = _timeout_record(node, now_ms, move_id.job_id, move)
+            return Save(*move_id, record, move.wait_number)
+        case CloseMove():
+            return Close(*move_id, move.wait_number)
+        case LeaveMove():
+            return _leave_of(node, now_ms, move_id, move)
+        case AgainMove():
+            payload = payload_of(with_data_quoted(move).value, node.settings)
+            return Renew(*move_id, payload, checked_types(move.types, "/types"))
+    raise AssertionError(f"A {type(move).__name__} is handled earlier.")
+
+
+def _step_record(node: NodeParts, at_ms: int, move: StepMove) -> Record:
+    has_level_19 = node.raft.state.level >= LEVEL_19
+    mark = mark_of(move.name, move.result_mark if isinstance(move, CompletedMove) else 0)
+    if isinstance(move, TriedMove) and not mark and has_level_19:
         mark = records.POSTPONED_MARK if step_error(move).is_postponed else 0
-    fact = fact_of(move.events) if node.raft.state.level >= LEVEL_19 else ""
-    fact = HAS_UNDO if mark == records.ENDING_MARK and announces_undo(node, name) else fact
-    record = replace(record, event=fact, event_number=mark, types=move.types)
-    return Save(*move_identity, record), pause_ms
+    fact = fact_of(move.facts) if has_level_19 else ""
+    if mark == records.ENDING_MARK and announces_undo(node, move.name):
+        fact = HAS_UNDO
+    return Record(
+        name=move.name,
+        kind=KINDS[type(move)],
+        value=_stored_value(move),
+        began=move.began,
+        at_ms=at_ms,
+        took_ms=to_ms(move.seconds),
+        event=fact,
+        event_number=mark,
+        types=move.types,
+    )
 
 
-def fact_of(events: Sequence[str]) -> str:
-    return next((each for each in events if each in RECORD_FACTS), "")
+def _sleep_record(now_ms: int, move: SleepMove | SleptMove) -> Record:
+    took_ms = to_ms(move.seconds)
+    return Record(
+        name=move.name,
+        kind=records.SLEPT,
+        value=_stored_value(move),
+        began=move.began,
+        at_ms=now_ms + took_ms,
+        took_ms=took_ms,
+    )
+
+
+def _stored_value(move: ValueMove) -> bytes:
+    return NO_PAYLOAD if move.value is UNSET else bytes(move.value)
+
+
+def _wait_of(now_ms: int, move: WaitMove) -> Wait:
+    events = tuple(map(with_tenant, move.events))
+    if any(name.startswith(TOPIC_PREFIX) for name in events):
+        raise ProblemError("validation", "The name of an event must be printable.")
+    timeout_ms = to_ms(move.timeout_seconds)
+    return Wait(
+        number=move.wait_number,
+        name=move.name,
+        due_ms=now_ms + timeout_ms if timeout_ms else 0,
+        events=events,
+        began=move.began,
+    )
+
+
+def _timeout_record(node: NodeParts, now_ms: int, job_id: int, move: MissedMove) -> Record:
+    functions = node.raft.state.tables.functions
+    row = functions.find(job_id)
+    wait = None if row is None else functions.wait(row, move.wait_number)
+    is_question = wait is not None and wait.question
+    return Record(
+        name=move.name,
+        kind=records.QUESTION_TIMED_OUT if is_question else records.WAIT_TIMED_OUT,
+        value=b"",
+        began=move.began,
+        at_ms=now_ms,
+        took_ms=to_ms(move.seconds) if wait is None else max(now_ms - wait.opened_ms, 0),
+    )
+
+
+def _leave_of(node: NodeParts, now_ms: int, move_id: MoveId, move: LeaveMove) -> Leave:
+    if move.idle_seconds >= wire.WAIT_SECONDS_MAX:  # The function has no deadline of its own.
+        now_ms -= now_ms % FAR_DEADLINE_ROUNDING_MS  # Thousands of jobs can then share one timer.
+    leave = Leave(*move_id, move.ended_waits, now_ms + to_ms(move.idle_seconds))
+    if move.value is UNSET:
+        return leave
+    return with_waiting_steps(leave, move, node.raft.state.level)
+
+
+def fact_of(facts: Sequence[str]) -> str:
+    return next((each for each in facts if each in RECORD_FACTS), "")
 
 
 def announces_undo(node: NodeParts, name: bytes) -> bool:
@@ -413,13 +498,13 @@ def announces_undo(node: NodeParts, name: bytes) -> bool:
     return node.raft.state.level >= LEVEL_19 and name.endswith(HAS_UNDO_END)
 
 
-def mark_of(name: bytes, known: int) -> int:
-    """`known` is what the worker reports about a result, such as `RANDOM_RESULT`."""
+def mark_of(name: bytes, result_mark: int) -> int:
+    """`result_mark` is what the worker reports about a result, such as `RANDOM_RESULT`."""
     is_reserved = b')"' in name  # Every reserved name is in parentheses.
     mark = _mark_of_name(name) if is_reserved else 0
-    if mark == records.UNDO_MARK and known == KEYLESS_RESULT:
+    if mark == records.UNDO_MARK and result_mark == KEYLESS_RESULT:
         return records.KEYLESS_UNDO_MARK
-    return mark or MARKS_OF_RESULTS.get(known, 0)
+    return mark or MARKS_OF_RESULTS.get(result_mark, 0)
 
 
 def _mark_of_name(name: bytes) -> int:
@@ -430,12 +515,12 @@ def _mark_of_name(name: bytes) -> int:
     return MARKS.get(last, 0) if isinstance(last, str) else 0
 
 
-def _pause_ms(retry: RetrySpec, move: wire.Move) -> int:
+def _pause_ms(retry: RetrySpec, move: TriedMove) -> int:
     """Returns the delay before a step's next try. The job's retry policy decides, unless the step
     asks for its own delay."""
     if move.pause is not None and not step_error(move).keeps_backoff:
         return to_ms(move.pause)
-    tries = min(max(move.known, 1), TRIES_MAX)
+    tries = min(max(move.failures, 1), TRIES_MAX)
     backoff_ms = retry_delay_ms(
         retry.strategy, tries, retry.base_ms, retry.max_ms, retry.jitter, _rng
     )
@@ -558,13 +643,13 @@ def _steps_view(
         and row.cancellation() is not None
     )
     return wire.StepsAnswer(
-        [*steps, *_wait_views(waits, now_ms)],
-        None if is_last else str(last),
-        time_field(view.created_ms),
-        row.restarts,
-        should_leave or holds_lock_or_limit(node, view),
-        [each.number for each in view.attempts or () if each.log],
-        view.id in tables.stopping.by_job,
+        items=[*steps, *_wait_views(waits, now_ms)],
+        next_cursor=None if is_last else str(last),
+        created_at=time_field(view.created_ms),
+        restarts=row.restarts,
+        holds=should_leave or holds_lock_or_limit(node, view),
+        logged=[each.number for each in view.attempts or () if each.log],
+        is_stopping=view.id in tables.stopping.by_job,
         room_pause_seconds=node.step_capacity.pause_seconds(view.id),
         needs_tokens=job is not None and bool(step_rates(state, job)),
         has_stopping_calls=bool(tables.callers.stopping_calls(view.id)),
@@ -666,18 +751,23 @@ def _record_view(record: Record, number: int, now_ms: int, *, is_over: bool) -> 
     value = bytes(record.value)
     is_answer, is_message = record.kind == records.ANSWER, record.event.startswith(TOPIC_PREFIX)
     return wire.StepView(
-        Raw(record.name), "message" if is_message else kind, status, number,
-        record.began, Raw(value if value not in (b"", NO_PAYLOAD) else b"null"),
-        _event_of(record), record.attempt,
-        record.took_ms / 1000,
-        None if is_in_future else time_field(record.at_ms),
-        time_field(record.at_ms) if is_in_future else None,
-        (record.at_ms - now_ms) / 1000 if is_in_future else None,
+        name=Raw(record.name),
+        kind="message" if is_message else kind,
+        status=status,
+        number=number,
+        began=record.began,
+        result=Raw(value if value not in (b"", NO_PAYLOAD) else b"null"),
+        event=_event_of(record),
+        attempt=record.attempt,
+        seconds=record.took_ms / 1000,
+        ended_at=None if is_in_future else time_field(record.at_ms),
+        due_at=time_field(record.at_ms) if is_in_future else None,
+        due_seconds=(record.at_ms - now_ms) / 1000 if is_in_future else None,
         by=record.event if is_answer else record.sent_by or None,
         message_id=str(record.event_number) if is_message else None,
         event_number=record.event_number if record.kind == records.RECEIVED else 0,
         result_types=record.types or UNSET,
-    )  # fmt: skip
+    )
 
 
 def _event_of(record: Record) -> str | None:
@@ -689,14 +779,18 @@ def _event_of(record: Record) -> str | None:
 def _wait_views(waits: Sequence[Wait], now_ms: int) -> Iterator[wire.StepView]:
     for wait in waits:
         yield wire.StepView(
-            Raw(wait.name), _kind_of(wait), "waiting", wait.number, wait.began,
+            name=Raw(wait.name),
+            kind=_kind_of(wait),
+            status="waiting",
+            number=wait.number,
+            began=wait.began,
             event=", ".join(map(_event_name, wait.events)) or None,
             seconds=max(wait.due_ms - wait.opened_ms, 0) / 1000,
             due_at=time_field(wait.due_ms),
             due_seconds=max(wait.due_ms - now_ms, 0) / 1000 if wait.due_ms else None,
             job_id=str(wait.awaited_job) if wait.awaited_job else None,
             opened_at=time_field(wait.opened_ms),
-        )  # fmt: skip
+        )
 
 
 def _event_name(name: str) -> str:

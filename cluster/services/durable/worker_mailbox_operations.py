@@ -1,6 +1,7 @@
 """Converts the mailbox operations that workers report for durable functions into log records."""
 
 import re
+from collections.abc import Sequence
 
 from msgspec import UNSET
 
@@ -16,26 +17,53 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.times import to_ms
-from quorate.wire.durable import Move
 from quorate.wire.mailboxes import NAME_PATTERN, NAME_RULE, VALUE_BYTES_MAX
+from quorate.wire.moves import (
+    CloseMailboxMove,
+    GiveBackMove,
+    MailboxMove,
+    MoveId,
+    PublishMove,
+    ReceiveMove,
+    RejectMove,
+    ReplyMove,
+    ValueMove,
+)
 from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL
 from quorate.wire.parsing.nesting_depth import is_too_deep
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
-MAILBOX_KINDS = frozenset(("receive", "reply", "reject", "give_back", "publish", "close_mailbox"))
 
-
-def mailbox_operation(now_ms: int, job_id: int, move: Move) -> JournalOperation:
+def mailbox_operation(
+    now_ms: int, move_id: MoveId, move: ReceiveMove | MailboxMove
+) -> JournalOperation:
     """Validates one mailbox operation and builds its record for the log. Raises ProblemError."""
-    move_identity = job_id, move.attempt, move.number
-    if move.kind == "close_mailbox":
-        return CloseMailbox(*move_identity)
-    if move.kind == "give_back":
-        return GiveBack(*move_identity, move.wait, move.known)
-    if move.kind == "receive":
-        topics = tuple(TOPIC_PREFIX + name for name in _validated_names(move))
-        due_ms = now_ms + to_ms(move.seconds) if to_ms(move.seconds) else 0
-        return Await(*move_identity, Wait(move.wait, bytes(move.name), due_ms, topics, move.began))
+    match move:
+        case ReceiveMove():
+            require_valid_names(move.topics)
+            timeout_ms = to_ms(move.timeout_seconds)
+            wait = Wait(
+                number=move.wait_number,
+                name=move.name,
+                due_ms=now_ms + timeout_ms if timeout_ms else 0,
+                events=tuple(TOPIC_PREFIX + topic for topic in move.topics),
+                began=move.began,
+            )
+            return Await(*move_id, wait)
+        case ReplyMove() | RejectMove():
+            is_rejection = isinstance(move, RejectMove)
+            return Reply(*move_id, move.message_id, _stored_value(move), is_rejection, move.types)
+        case GiveBackMove():
+            return GiveBack(*move_id, move.message_id, move.event_record)
+        case PublishMove():
+            value = _stored_value(move)
+            require_valid_names([move.state_name])
+            return Publish(*move_id, move.state_name, value, move.types)
+        case CloseMailboxMove():
+            return CloseMailbox(*move_id)
+
+
+def _stored_value(move: ValueMove) -> bytes:
     value = EXPLICIT_NULL if move.value is UNSET else bytes(move.value)
     if len(value) > VALUE_BYTES_MAX:
         text = (
@@ -45,13 +73,9 @@ def mailbox_operation(now_ms: int, job_id: int, move: Move) -> JournalOperation:
         raise ProblemError("payload_too_large", text)
     if is_too_deep(value):
         raise ProblemError("validation", "The value is nested too deeply.")
-    value = escape_secret_refs(value)
-    if move.kind == "publish":
-        return Publish(*move_identity, _validated_names(move)[0], value, move.types)
-    return Reply(*move_identity, move.wait, value, move.kind == "reject", move.types)
+    return escape_secret_refs(value)
 
 
-def _validated_names(move: Move) -> list[str]:
-    if not move.events or not all(re.fullmatch(NAME_PATTERN, name) for name in move.events):
+def require_valid_names(names: Sequence[str]) -> None:
+    if not names or not all(re.fullmatch(NAME_PATTERN, name) for name in names):
         raise ProblemError("validation", f"each event name in `events` must have {NAME_RULE}.")
-    return move.events

@@ -26,10 +26,10 @@ from quorate.wire import durable as wire
 from quorate.wire import shard_rules as rules
 from quorate.wire.jobs import JobRequest
 from quorate.wire.key_paths import key_in
+from quorate.wire.moves import CallMove, LinkingMove, WaitMove
 from quorate.wire.shard_rules import IN_HOME, SHARDED, SPANS_SHARDS, Shard
 from quorate.wire.shards import BUCKETS
 
-LINKING_MOVES = frozenset(("call", "wait", "again"))
 _decode_call = BodyDecoder(wire.CallRequest, optional=False).decode
 
 
@@ -66,11 +66,11 @@ def require_same_shard(
         )
 
 
-def check_move(node: NodeParts, job_id: int, move: wire.Move) -> str:
+def check_move(node: NodeParts, job_id: int, move: LinkingMove) -> str:
     """Raises ProblemError if a durable function's call, wait or restart would cross a shard. If its
     application has a shard key and the cluster has no map, returns a warning instead."""
     job = node.raft.state.tables.jobs.find(job_id)
-    if job is None or (move.kind == "wait" and not move.events):
+    if job is None or (isinstance(move, WaitMove) and not move.events):
         return ""
     if (shards := Shards.of(node)) is not None:
         _refuse(_move_fault(node, shards, job_id, move))
@@ -84,20 +84,20 @@ def check_move(node: NodeParts, job_id: int, move: wire.Move) -> str:
     return fault and rules.as_warning(fault)
 
 
-def _move_fault(node: NodeParts, shards: Shards, job_id: int, move: wire.Move) -> str:
+def _move_fault(node: NodeParts, shards: Shards, job_id: int, move: LinkingMove) -> str:
     job = node.raft.state.tables.jobs.get(job_id)
     if job is None or node.data_keys.owner_of(job.spec_row.spec.queue) != NO_TENANT:
         return ""
     spec = job.spec_row.spec
     if (shard := _shard_of_function(node, shards, job_id, spec)) is None:
         return ""
+    if isinstance(move, WaitMove):
+        return rules.event_fault(spec.name, shards.key) if shard.placement == SHARDED else ""
     text = b"" if move.value is UNSET else bytes(move.value)
-    if move.kind == "call":
+    if isinstance(move, CallMove):
         return _call_fault(node, shards, spec.name, shard, _decode_call(text, None))
     if shard.placement != SHARDED:
         return ""
-    if move.kind == "wait":
-        return rules.event_fault(spec.name, shards.key)
     paths = shards.of_task(spec.name, spec.queue).paths
     old_value = key_in(decrypt_payload(node, bytes(job.payload)), paths)
     is_same = key_in(text, paths) in (None, shard.value, old_value)

@@ -3,14 +3,15 @@
 import asyncio
 
 import msgspec
+from msgspec.structs import replace
 
 from ...wire.durable_values import TOOK_OVER
+from ...wire.moves import CloseMove, GiveBackMove, OpeningMove, ReceiveMove, WaitMove
 from . import step_names as names
 from .recorded_cancels_and_timeouts import SavedInterruption
 from .sleeps_and_waits import SECONDS_MIN
 from .step_journal import OLDER_MESSAGE
-from .step_store_interface import DurableRequest
-lazy from ...wire.durable import Kind, StepView
+lazy from ...wire.durable import StepView
 lazy from .function_attempt import Function
 lazy from .open_call import OpenCall
 
@@ -28,9 +29,10 @@ class CancelledWaits:
         self._event_waits: dict[bytes, OpenCall] = {}  # The same for named events.
         self._reported: frozenset[int] = frozenset()  # See `report_unclaimed`.
 
-    def note_begun(self, call: OpenCall, wanted: DurableRequest) -> None:
-        if wanted.events:
-            (self._receives if wanted.kind == "receive" else self._event_waits)[call.key] = call
+    def note_begun(self, call: OpenCall, wanted: OpeningMove) -> None:
+        if wanted.awaited_names:
+            waits = self._receives if isinstance(wanted, ReceiveMove) else self._event_waits
+            waits[call.key] = call
 
     def note_returned(self, key: bytes) -> None:
         for waits in (self.keys, self._receives, self._event_waits):
@@ -43,16 +45,17 @@ class CancelledWaits:
         if closing := [background[key] for key in self.keys if key in background]:
             await asyncio.wait(closing)
 
-    async def take_over(self, call: OpenCall, move: DurableRequest) -> StepView | None:
+    async def take_over(self, call: OpenCall, move: OpeningMove) -> StepView | None:
         """Passes an event or message that a cancelled wait received on to this wait, and returns
         its record, or None if none matches. A cancelled wait must not consume anything."""
-        if not move.events:
+        if not move.awaited_names:
             return None
-        saved, candidates = self._journal.saved, await self._holders(move)
-        if candidates and (move.kind == "receive" or call.key in self._journal.abandoned):
+        saved = self._journal.saved
+        candidates = await self._holders(move)
+        if candidates and (isinstance(move, ReceiveMove) or call.key in self._journal.abandoned):
             held = {saved[key].event for key in candidates}
-            if other_topics := tuple(topic for topic in move.events if topic not in held):
-                self._fetch_oldest(move.kind, other_topics)
+            if other_topics := tuple(topic for topic in move.awaited_names if topic not in held):
+                self._fetch_oldest(move, other_topics)
                 candidates = await self._holders(move)
         if not candidates:
             return None
@@ -68,7 +71,7 @@ class CancelledWaits:
         )
         return record
 
-    async def _holders(self, move: DurableRequest) -> list[bytes]:
+    async def _holders(self, move: OpeningMove) -> list[bytes]:
         """Returns the cancelled waits that hold an event or message which this wait accepts."""
         saved = self._journal.saved
         if unknown := [
@@ -86,23 +89,27 @@ class CancelledWaits:
         candidates = [key for key in self.keys if key in saved and key not in self._function.used]
         return [key for key in candidates if _satisfies(saved[key], move)]
 
-    def _fetch_oldest(self, kind: Kind, topics: tuple[str, ...]) -> None:
+    def _fetch_oldest(self, wanted: OpeningMove, topics: tuple[str, ...]) -> None:
         """Fetches the oldest unread message or event of these topics, by opening a wait and
         cancelling it at once. `take_over` can then choose the oldest that cancelled waits hold."""
         number = self._function.sleeps.next_number()
         key = names.key_of((OLDER_MESSAGE, number))
         self.keys[key] = None
+        move = (
+            ReceiveMove(topics=topics)
+            if isinstance(wanted, ReceiveMove)
+            else WaitMove(events=topics)
+        )
         self._function.send_in_background(
-            DurableRequest(
-                kind,
-                key,
+            replace(
+                move,
+                name=key,
+                wait_number=number,
                 began=self._function.known,
-                seconds=SECONDS_MIN,
-                events=topics,
-                wait=number,
+                timeout_seconds=SECONDS_MIN,
             )
         )
-        self._function.send_in_background(DurableRequest("close", key, wait=number))
+        self._function.send_in_background(CloseMove(name=key, wait_number=number))
 
     def report_unclaimed(self) -> None:
         """Tells the cluster which messages were delivered to a `ctx.receive` that was cancelled, so
@@ -117,10 +124,10 @@ class CancelledWaits:
             frozenset(int(each) for each in held if each),
         )
         if not reported <= self._reported:  # A receive has taken one over: 0 withdraws all reports.
-            self._function.send_in_background(DurableRequest("give_back", wait=0))
+            self._function.send_in_background(GiveBackMove(message_id=0))
             reported = frozenset()
         for message_id in sorted(self._reported - reported):
-            self._function.send_in_background(DurableRequest("give_back", wait=message_id))
+            self._function.send_in_background(GiveBackMove(message_id=message_id))
 
     async def give_back(self, *, begins_again: bool) -> None:
         """Gives back the messages and events that only cancelled waits received, after the function
@@ -134,7 +141,7 @@ class CancelledWaits:
         for key, call in receives.items():  # An open receive could take a message at any time.
             number = call.wait or getattr(self._journal.opened.get(key), "number", 0)
             if number and (key not in self.keys or key in self._journal.opened):
-                await self._function.store.send_move(DurableRequest("close", key, wait=number))
+                await self._function.store.send_move(CloseMove(name=key, wait_number=number))
         if receives:
             await self._function.poll()
         for key in {**receives, **self.keys}:
@@ -142,11 +149,11 @@ class CancelledWaits:
                 continue
             if record.message_id:
                 await self._function.store.send_move(
-                    DurableRequest("give_back", key, wait=int(record.message_id))
+                    GiveBackMove(name=key, message_id=int(record.message_id))
                 )
             elif begins_again and record.kind == "event" and record.status == "completed":
                 number = self._journal.origins.get(record.number, record.number)
-                await self._function.store.send_move(DurableRequest("give_back", key, known=number))
+                await self._function.store.send_move(GiveBackMove(name=key, event_record=number))
 
 
 def _age_of(record: StepView) -> tuple[int, int]:
@@ -154,7 +161,9 @@ def _age_of(record: StepView) -> tuple[int, int]:
     return int(record.message_id or record.event_number), record.number
 
 
-def _satisfies(record: StepView, move: DurableRequest) -> bool:
+def _satisfies(record: StepView, move: OpeningMove) -> bool:
     """Returns whether the record that ended one wait also satisfies the wait `move`."""
-    kind = "message" if move.kind == "receive" else "event"
-    return record.kind == kind and record.status == "completed" and record.event in move.events
+    kind = "message" if isinstance(move, ReceiveMove) else "event"
+    return (
+        record.kind == kind and record.status == "completed" and record.event in move.awaited_names
+    )

@@ -17,10 +17,10 @@ from typing import Any
 import msgspec
 
 from ...wire.durable_values import ABANDONED
+from ...wire.moves import CallMove, CloseMove, OpeningMove, ReceiveMove, WaitMove
 from ...wire.question_answer_validation import find_schema_violation
 from . import step_names as names
 from .sleeps_and_waits import SECONDS_MIN
-from .step_store_interface import DurableRequest
 lazy from ...wire.durable import StepView
 lazy from .function_attempt import Function
 lazy from .open_call import OpenCall
@@ -38,7 +38,7 @@ class ChangedWaits:
 
     # -- waits that the code has reached ---------------------------------------------------------
 
-    async def follow(self, call: OpenCall, wanted: DurableRequest) -> None:
+    async def follow(self, call: OpenCall, wanted: OpeningMove) -> None:
         """Abandons the saved wait of this call if the code now wants another one."""
         function, journal = self._function, self._journal
         record = journal.saved.get(call.key) or journal.opened.get(call.key)
@@ -53,33 +53,33 @@ class ChangedWaits:
         await function.admit(call)
         await self._abandon(call.key, wanted)
 
-    def _is_outdated(self, key: bytes, record: StepView, wanted: DurableRequest) -> bool:
+    def _is_outdated(self, key: bytes, record: StepView, wanted: OpeningMove) -> bool:
         if record.status == "waiting":
             schema = self._journal.answer_schemas.get(str(record.number))
             if wanted.question and schema and _form(schema) != _form(_schema_of(wanted)):
                 return True
-            if _split(record.event or "") != _split(", ".join(wanted.events)):
+            if _split(record.event or "") != _split(", ".join(wanted.awaited_names)):
                 return True
             if not self.follows_timeouts:
                 return False
             actual = self._deadline_of(record)
-            change = self._wanted_deadline(key, record, wanted.seconds) - actual
+            change = self._wanted_deadline(key, record, wanted.timeout_seconds) - actual
             # A question that is asked again gets another link, so it is kept if possible.
             return (change if wanted.question else abs(change)) > TOLERANCE_SECONDS
         if not self._journal.is_unconsumed(record):
             return False
-        if not wanted.events:
+        if not wanted.awaited_names:
             return wanted.question is not None and not _is_answer_to(wanted, record)
-        if record.event not in wanted.events:
+        if record.event not in wanted.awaited_names:
             return True
         if record.message_id:
-            unread = (self._journal.unread.get(topic) for topic in wanted.events)
+            unread = (self._journal.unread.get(topic) for topic in wanted.awaited_names)
             return any(int(each) < int(record.message_id) for each in unread if each)
         # Only a new wait can show whether an added event had arrived earlier.
         if (awaited := self._journal.awaited.get(str(record.event_number))) is not None:
-            return not {*wanted.events} <= {*awaited}
+            return not {*wanted.awaited_names} <= {*awaited}
         # Rows that an earlier release stored do not say which events the wait was open for.
-        may_be_new = len(wanted.events) > 1 and not self._is_of_this_release(record)
+        may_be_new = len(wanted.awaited_names) > 1 and not self._is_of_this_release(record)
         return may_be_new and self._function.rule.covers_all_releases
 
     def _is_of_this_release(self, record: StepView) -> bool:
@@ -115,9 +115,9 @@ class ChangedWaits:
             return deadline
         return deadline - old_seconds + seconds
 
-    def due_of_question(self, key: bytes, wanted: DurableRequest) -> float:
+    def due_of_question(self, key: bytes, wanted: OpeningMove) -> float:
         """Returns when an open question times out for this code, on the store's clock."""
-        deadline = self._wanted_deadline(key, self._journal.opened[key], wanted.seconds)
+        deadline = self._wanted_deadline(key, self._journal.opened[key], wanted.timeout_seconds)
         return self._function.store.time() + deadline - self._now()
 
     def seconds_left(self, key: bytes, seconds: float) -> float:
@@ -136,10 +136,12 @@ class ChangedWaits:
             if rule.is_removed(record):
                 await self._abandon(self._journal.key_of(record.name))
 
-    async def abandon_rivals(self, wanted: DurableRequest) -> None:
+    async def abandon_rivals(self, wanted: OpeningMove) -> None:
         """Abandons the waits that would keep an event or message from a new wait."""
         for record in self._unreached():
-            is_shared = not _split(record.event or "").isdisjoint(_split(", ".join(wanted.events)))
+            is_shared = not _split(record.event or "").isdisjoint(
+                _split(", ".join(wanted.awaited_names))
+            )
             if _kind_of(record) == _wanted_kind(wanted) and is_shared:
                 await self._abandon(self._journal.key_of(record.name))
 
@@ -163,7 +165,7 @@ class ChangedWaits:
 
     # -- abandoning ------------------------------------------------------------------------------
 
-    async def _abandon(self, key: bytes, wanted: DurableRequest | None = None) -> None:
+    async def _abandon(self, key: bytes, wanted: OpeningMove | None = None) -> None:
         """The work is in the background, so that a call of this name waits for it."""
         function = self._function
         if key not in function.background:
@@ -172,13 +174,13 @@ class ChangedWaits:
         await asyncio.wait((closing,))
         closing.result()
 
-    async def _close(self, key: bytes, wanted: DurableRequest | None) -> None:
+    async def _close(self, key: bytes, wanted: OpeningMove | None) -> None:
         function, journal = self._function, self._journal
         deadline = seconds = 0.0
         if (opened := journal.opened.pop(key, None)) is not None:
             function.expected.reach(opened)
             deadline, seconds = self._deadline_of(opened), opened.seconds
-            await function.send_move(DurableRequest("close", key, wait=opened.number))
+            await function.send_move(CloseMove(name=key, wait_number=opened.number))
             await function.poll()  # The wait may have ended first.
         if (record := journal.saved.get(key)) is not None:
             if wanted is not None and _is_answer_to(wanted, record):
@@ -200,13 +202,17 @@ def _kind_of(record: StepView) -> str:
     return "question" if record.kind == "event" and not record.event else record.kind
 
 
-def _wanted_kind(wanted: DurableRequest) -> str:
-    if wanted.question is not None:
-        return "question"
-    return {"call": "job", "receive": "message"}.get(wanted.kind, "event")
+def _wanted_kind(wanted: OpeningMove) -> str:
+    match wanted:
+        case CallMove():
+            return "job"
+        case ReceiveMove():
+            return "message"
+        case WaitMove():
+            return "event" if wanted.question is None else "question"
 
 
-def _schema_of(wanted: DurableRequest) -> Any:
+def _schema_of(wanted: OpeningMove) -> Any:
     return wanted.question and msgspec.json.decode(wanted.question.schema)
 
 
@@ -218,7 +224,7 @@ def _form(schema: Any) -> Any:
     return {key: _form(value) for key, value in schema.items() if not is_text.get(key)}
 
 
-def _is_answer_to(wanted: DurableRequest, record: StepView) -> bool:
+def _is_answer_to(wanted: OpeningMove, record: StepView) -> bool:
     if wanted.question is None or _kind_of(record) != "question":
         return False
     return not find_schema_violation(_schema_of(wanted), msgspec.json.decode(record.result))

@@ -20,8 +20,8 @@ import asyncio
 import sys
 from contextlib import nullcontext
 
+from ...wire.moves import TokenMove
 from .clean_up_blocks import chain, is_cleaning_up, stack
-from .step_store_interface import DurableRequest
 lazy from .function_attempt import Function
 lazy from .open_call import OpenCall
 
@@ -56,7 +56,7 @@ class OwedToken:
                     await self._ask(function)
 
     async def _ask(self, function: Function) -> None:
-        answer = await function.send_move(DurableRequest("token", self._step))
+        answer = await function.send_move(TokenMove(name=self._step))
         self.is_settled = not answer.seconds
         self._refusals += not self.is_settled
         self._ask_at = function.store.time() + answer.seconds

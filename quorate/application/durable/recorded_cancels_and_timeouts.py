@@ -29,8 +29,8 @@ from ...wire.durable_values import (
     TIMERS,
     FunctionDecision,
 )
+from ...wire.moves import CompletedMove
 from .step_names import begins_with
-from .step_store_interface import DurableRequest
 from .task_scope import TIMERS_MAX, TimerId
 lazy from .function_attempt import Function
 lazy from .open_call import OpenCall
@@ -99,10 +99,10 @@ class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
         call."""
         return self.seconds * 1.1 + 1.0 if self.seconds else 0.0
 
-    def as_move(self) -> DurableRequest:
+    def as_move(self) -> CompletedMove:
         name = decision_name(msgspec.json.encode(self.of), self.kind)
         value = msgspec.json.encode(replace(self, after=0, number=0))
-        return DurableRequest("completed", name, Raw(value), self.after)
+        return CompletedMove(name=name, value=Raw(value), began=self.after)
 
 
 def interruption_of(item: StepView) -> SavedInterruption | None:

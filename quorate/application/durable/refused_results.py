@@ -45,9 +45,9 @@ from ...clients.values.type_structure import (
 from ...errors import PayloadInvalid, QuorateError
 from ...wire.durable import StepView, decision_name, size_fault
 from ...wire.durable_values import ADDED, REFUSED_RESULT, RefusedResult
+from ...wire.moves import CompletedMove
 from . import step_names as names
 from .step_result_encoding import Keeps, StepRefused, result_decoder
-from .step_store_interface import DurableRequest
 lazy from ..attempts.job_secrets import JobSecrets
 lazy from .function_attempt import Function
 lazy from .open_call import OpenCall
@@ -170,7 +170,7 @@ async def save(function: Function, refusal: RefusedResult, began: int) -> None:
     key = names.read(refusal.of)
     masked = replace(refusal, problem=mask_text(refusal.problem))
     name, value = decision_name(key, REFUSED_RESULT), Raw(json.encode(masked))
-    answer = await function.send_move(DurableRequest("completed", name, value, began))
+    answer = await function.send_move(CompletedMove(name=name, value=value, began=began))
     record = StepView(json.decode(name), "step", "completed", answer.number, began)
     function.journal.refusals[key] = record, refusal
 

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from ...errors import PayloadInvalid, QuorateError, ReplayDiverged, RetryLater
 from ...wire.durable import STEP_BYTES_MAX, StepView
 from ...wire.durable_values import ADDED, JOB_NOTES, REFUSED_RESULT, TASK_RESULT, RefusedResult
+from ...wire.moves import CompletedMove
 from ...wire.workers import SMALL_OUTPUT_BYTES
 from ..attempts.checkpoints import CheckpointRefused
 from ..task_kind_validation import ENGINE_KINDS
@@ -34,7 +35,7 @@ from . import refused_results
 from . import step_names as names
 from .refused_results import Producer
 from .step_result_encoding import StepRefused
-from .step_store_interface import DurableRequest, Store
+from .step_store_interface import Store
 lazy from ..context import Context
 lazy from ..tasks import Task
 lazy from .function_attempt import Function
@@ -138,7 +139,7 @@ async def stop(function: Function, refusal: RefusedResult) -> Exception:
 
 async def _save(function: Function, refusal: RefusedResult) -> None:
     name, value = json.encode(REFUSAL_NAME), Raw(json.encode(refusal))
-    await function.send_move(DurableRequest("completed", name, value, function.known))
+    await function.send_move(CompletedMove(name=name, value=value, began=function.known))
 
 
 def is_own_record(record: StepView) -> bool:

@@ -10,10 +10,10 @@ from hashlib import blake2b
 import msgspec
 
 from ...wire.durable_values import KEY_USED, OF_CALL
+from ...wire.moves import CompletedMove
 from .recorded_cancels_and_timeouts import KeyParts, SavedInterruption
 from .step_journal import UNDO_END, undo_key
 lazy from .step_journal import StepJournal
-lazy from .step_store_interface import DurableRequest
 
 
 def idempotency_key(journal: StepJournal, job_id: str, key: bytes) -> str:
@@ -37,7 +37,7 @@ def _parts_of(journal: StepJournal, key: bytes) -> KeyParts:
 
 def note_use(
     journal: StepJournal, key: bytes, began: int, *, is_call: bool = False
-) -> DurableRequest | None:
+) -> CompletedMove | None:
     """Returns the move that saves the use of a step's key, unless that is saved already."""
     use = journal.key_uses.get(key)
     if key.endswith(UNDO_END) or (use is not None and use.restarts == journal.restarts):
@@ -47,4 +47,4 @@ def note_use(
     use.key_name = msgspec.json.decode(journal.key_name(key))
     use.source = [*map(msgspec.json.decode, sorted(journal.taken_patches))] or None
     journal.key_uses[key] = use
-    return msgspec.structs.replace(use.as_move(), events=(OF_CALL,) if is_call else ())
+    return msgspec.structs.replace(use.as_move(), facts=(OF_CALL,) if is_call else ())

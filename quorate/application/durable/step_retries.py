@@ -17,6 +17,7 @@ from msgspec import Raw
 from ...errors import NonRetryable
 from ...wire import decoders
 from ...wire.durable_values import FailedOn, RepeatState, RetryState
+from ...wire.moves import FailedMove, TriedMove
 from ...wire.parsing.job_fields import RetryRequest
 from ...wire.retry_backoff import retry_delay_ms
 from ..attempts.exception_reports import (
@@ -28,7 +29,6 @@ from ..attempts.exception_reports import (
 from . import saved_errors
 from . import step_names as names
 from .calls_from_sync_functions import WrongCall
-from .step_store_interface import DurableRequest
 lazy from ...clients.job_request_builder import Retry
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ class StepRetries(msgspec.Struct):
             return call()
         return _with_timeout(self._options.timeout_seconds, call)
 
-    def failed(self, error: Exception, began: int) -> DurableRequest | None:
+    def failed(self, error: Exception, began: int) -> TriedMove | FailedMove | None:
         """Returns the move that records a failed try. Returns None if the try was being cancelled,
         whatever it raised, and then the step runs again later."""
         if _cancellations() > self._cancellations:
@@ -128,9 +128,14 @@ class StepRetries(msgspec.Struct):
         if is_final or (is_counted and self._count > max_retries):
             step = names.format_key(self._key)
             saved = saved_errors.encode_error(error, step, is_outage=is_outage)
-            known = 0 if is_final else max_retries + 1
-            return DurableRequest(
-                "failed", self._key, saved, began, self.seconds, known=known, pause=pause
+            failures = 0 if is_final else max_retries + 1
+            return FailedMove(
+                name=self._key,
+                value=saved,
+                began=began,
+                seconds=self.seconds,
+                failures=failures,
+                pause=pause,
             )
         message, kind = exception_message(error), type_name(error)
         self._context.log(
@@ -149,8 +154,13 @@ class StepRetries(msgspec.Struct):
             state.is_postponed = True
         state.failed_on = self.failed_on or msgspec.UNSET
         encoded = Raw(msgspec.json.encode(state))
-        return DurableRequest(
-            "tried", self._key, encoded, began, self.seconds, known=self._count, pause=pause
+        return TriedMove(
+            name=self._key,
+            value=encoded,
+            began=began,
+            seconds=self.seconds,
+            failures=self._count,
+            pause=pause,
         )
 
     def _backoff_seconds(self, retry: RetryRequest) -> float:

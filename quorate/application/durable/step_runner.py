@@ -22,6 +22,7 @@ from ...wire.durable_values import (
     TIME_RESULT,
     RefusedResult,
 )
+from ...wire.moves import CompletedMove, FailedMove, TriedMove
 from ..attempts.checkpoints import CheckpointRefused
 from ..attempts.exception_reports import is_retry_later
 from ..attempts.progress_timer import ProgressTimer
@@ -34,7 +35,7 @@ from .rate_tokens import OwedToken
 from .refused_results import Producer
 from .step_result_encoding import StepRefused, encode_step_result
 from .step_retries import Options, StepRetries
-from .step_store_interface import DurableRequest, NullStepStorage, confirm_ownership
+from .step_store_interface import NullStepStorage, confirm_ownership
 from .step_threads import REINTERRUPT_SECONDS, STEP, StepThreads
 lazy from .function_attempt import Function
 lazy from .open_call import OpenCall
@@ -105,19 +106,23 @@ class StepRunner:
                     refused = refused_results.unfinished(Producer.of(step), error), b""
                     break
                 except Exception as error:
-                    if (move := tries.failed(error, began)) is None:
+                    if (failure := tries.failed(error, began)) is None:
                         raise
                     await threads.stop()  # Its time is up, but its thread may still run.
                     threads.has_read_key |= step.has_undo and self.random_values > 0
-                    is_declined = move.kind == "failed" and not move.known and is_first_try
+                    is_declined = (
+                        is_first_try and isinstance(failure, FailedMove) and not failure.failures
+                    )
                     is_declined = is_declined and not self._may_have_been_cut_off(key)
                     is_first_try = False
                     if (use := self._key_use(threads, began)) is not None:
                         await function.send_move(use)
                     if is_declined and not options.is_undo:
-                        move = replace(move, events=(DECLINED if use is None else SETTLES_KEY,))
+                        failure = replace(
+                            failure, facts=(DECLINED if use is None else SETTLES_KEY,)
+                        )
                     step.is_shielded |= step.has_undo and threads.has_read_key  # See `Undos`.
-                    await self._save_failure(step, move, error, tries)
+                    await self._save_failure(step, failure, error, tries)
                     known = function.known
                     continue
                 try:
@@ -140,13 +145,13 @@ class StepRunner:
                         function.unacknowledged.discard(key)
                     move = self._completion(step, threads, text, began, tries.seconds)
                     if options.is_undo:  # Only the HTTP route tells an undo from other steps.
-                        move = replace(move, is_shown=True)
+                        move = replace(move, is_undo=True)
                         if key in function.undos.keyless:
-                            move = replace(move, known=KEYLESS_RESULT)
+                            move = replace(move, result_mark=KEYLESS_RESULT)
                         if key in function.undos.settling:
-                            move = replace(move, events=(SETTLES_KEY,))
+                            move = replace(move, facts=(SETTLES_KEY,))
                     elif options.is_random:
-                        move = replace(move, known=RANDOM_RESULT)
+                        move = replace(move, result_mark=RANDOM_RESULT)
                     if step.kind == "value" or not self._context.max_retries:
                         move = self._note_progress(step, move)
                     await function.send_move(move, step)
@@ -203,31 +208,36 @@ class StepRunner:
 
     def _completion(
         self, step: OpenCall, threads: StepThreads, text: bytes, began: int, seconds: float
-    ) -> DurableRequest:
-        known = PUBLIC_ID_READ if self._context._has_read_public_id else NO_KEY_READ
+    ) -> CompletedMove:
+        mark = PUBLIC_ID_READ if self._context._has_read_public_id else NO_KEY_READ
         if threads.has_read_key:
-            known = KEY_READ
+            mark = KEY_READ
         elif step.has_undo and self.random_values:
-            known = KEYLESS_RESULT
-        return DurableRequest(
-            "completed", step.key, Raw(text), began, seconds, known=known, types=step.result_types
+            mark = KEYLESS_RESULT
+        return CompletedMove(
+            name=step.key,
+            value=Raw(text),
+            began=began,
+            seconds=seconds,
+            result_mark=mark,
+            types=step.result_types,
         )
 
-    def _note_progress(self, step: OpenCall, move: DurableRequest) -> DurableRequest:
+    def _note_progress(self, step: OpenCall, move: CompletedMove) -> CompletedMove:
         """Lets a job without retries resume after this step. A time or random value is no progress
         and closes no circuit breaker, which the cluster learns from the returned move."""
         if step.kind != "value" and not self._has_begun_clean_up:
             self._context._note_resume_point()
-        elif step.kind == "value" and move.known == NO_KEY_READ:
-            return replace(move, known=TIME_RESULT)
+        elif step.kind == "value" and move.result_mark == NO_KEY_READ:
+            return replace(move, result_mark=TIME_RESULT)
         return move
 
-    def _key_use(self, threads: StepThreads, began: int) -> DurableRequest | None:
+    def _key_use(self, threads: StepThreads, began: int) -> CompletedMove | None:
         if not threads.has_read_key:
             return None
         return step_keys.note_use(self._journal, threads.key, began)
 
-    async def _save_key_use(self, use: DurableRequest) -> None:
+    async def _save_key_use(self, use: CompletedMove) -> None:
         await self._function.send_move(use)
 
     async def _run_to_its_end(self, work: Awaitable[Any]) -> tuple[Any, BaseException | None]:
@@ -246,13 +256,13 @@ class StepRunner:
         return task.result(), deferred
 
     async def _save_failure(
-        self, step: OpenCall, move: DurableRequest, error: Exception, tries: StepRetries
+        self, step: OpenCall, move: TriedMove | FailedMove, error: Exception, tries: StepRetries
     ) -> None:
         """Returns when the next try is due, or raises the copy that later attempts raise too."""
         answer = await self._function.send_move(move, step)
         if answer.uses_no_retry:
             tries.excuse(error)
-        elif move.kind == "failed":
+        elif isinstance(move, FailedMove):
             assert isinstance(move.value, Raw)
             restored = saved_errors.restore_error(move.value)
             self._function.final_errors.append(restored)

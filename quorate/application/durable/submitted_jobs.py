@@ -18,11 +18,11 @@ from ...clients.sync import SyncHandle
 from ...errors import JobCancelled, JobFailed, JobSkipped, RetryLater, Unavailable
 from ...wire import decoders
 from ...wire.durable_values import CallOutcome
+from ...wire.moves import CallMove
 from .calls_from_sync_functions import ThreadWait, current_thread_wait
 from .child_calls import PreparedCall, encode_call, run_in_process
 from .step_names import Name
 from .step_retries import Options
-from .step_store_interface import DurableRequest
 from .step_threads import STEP
 lazy from ..app import Scheduler
 lazy from ..context import Context
@@ -62,7 +62,7 @@ async def _submit_once(function: Function, name: Name, asked: PreparedCall) -> s
         job_id: str = await function.run(name, lambda: run(asked), str, ONE_TRY)
         return job_id
     function.has_reached_step = True
-    record = await function.wait(name, DurableRequest("call"), partial(encode_call, asked))
+    record = await function.wait(name, CallMove(), partial(encode_call, asked))
     assert record is not None, "a call has no timeout"
     return decoders.decode(record.result, type=CallOutcome).id
 

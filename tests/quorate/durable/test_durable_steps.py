@@ -13,6 +13,7 @@ from pydantic import BaseModel, ValidationError
 
 from quorate import BeginAgain, Context, NonRetryable, RetryLater, current
 from quorate.testing.memory_step_store import MemoryStepStore
+from quorate.wire.moves import TriedMove
 
 
 @dataclass
@@ -187,7 +188,7 @@ async def test_a_failing_step_is_repeated_alone() -> None:
     job = Attempts(function, max_retries=2)
     assert await job.attempt() == ("done", ["good", "fine"])
     assert tries.count("steady") == 1
-    assert [said.known for said in job.store.moves if said.kind == "tried"] == [1, 2]
+    assert [said.failures for said in job.store.moves if isinstance(said, TriedMove)] == [1, 2]
 
 
 async def test_tries_are_counted_over_attempts() -> None:
@@ -227,7 +228,9 @@ async def test_a_step_says_when_it_is_to_be_tried_again() -> None:
 
     job = Attempts(function, max_retries=1)
     assert await job.attempt() == ("done", "there")
-    pauses = [(said.known, said.pause) for said in job.store.moves if said.kind == "tried"]
+    pauses = [
+        (said.failures, said.pause) for said in job.store.moves if isinstance(said, TriedMove)
+    ]
     assert pauses == [(0, 3600), (0, 3600), (0, 3600), (1, 7)]
 
 

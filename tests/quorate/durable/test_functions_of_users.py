@@ -7,9 +7,9 @@ from attempts import Attempts
 from functions_of_users import MAY_REPEAT, RETURNS, Function
 from users_function_job import job
 
-from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer
+from quorate.wire.moves import AnyMove
 
 each = pytest.mark.parametrize(
     ("function", "returned"), RETURNS, ids=[function.__name__ for function, _ in RETURNS]
@@ -25,7 +25,7 @@ class Interrupting(MemoryStepStore):
         self.attempts: Attempts | None = None
         self.saved: set[bytes] = set()  # The step results saved before the interruption.
 
-    async def send_move(self, said: DurableRequest) -> MoveAnswer:
+    async def send_move(self, said: AnyMove) -> MoveAnswer:
         answer = await super().send_move(said)
         if len(self.moves) == self.after:
             assert self.attempts is not None

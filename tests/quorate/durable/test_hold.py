@@ -9,10 +9,11 @@ from attempts import Attempts
 from step_link_cluster import Stream
 
 from quorate import Context
-from quorate.application.durable.step_store_interface import DurableRequest, confirm_ownership
+from quorate.application.durable.step_store_interface import confirm_ownership
 from quorate.executors.durable_step_relay import PipeStepStore, ProcessStepRelay
 from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer
+from quorate.wire.moves import AnyMove
 
 
 def now() -> float:
@@ -47,7 +48,7 @@ async def test_the_cluster_is_asked_for_each_job_while_there_is_no_link() -> Non
 
 @pytest.mark.parametrize("code", ["", "stale_attempt"])
 async def test_no_step_begins_that_another_attempt_may_have_done(code: str) -> None:
-    asked: list[DurableRequest] = []
+    asked: list[AnyMove] = []
 
     class Doubtful(MemoryStepStore):
         """A store that is unsure whether its worker still holds the job."""
@@ -55,7 +56,7 @@ async def test_no_step_begins_that_another_attempt_may_have_done(code: str) -> N
         def is_held(self, asked_at: float | None = None) -> bool:
             return asked_at is not None
 
-        async def send_move(self, said: DurableRequest) -> MoveAnswer:
+        async def send_move(self, said: AnyMove) -> MoveAnswer:
             if said.kind != "close":
                 return await super().send_move(said)
             asked.append(said)

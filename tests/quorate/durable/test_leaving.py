@@ -9,9 +9,10 @@ import pytest
 from attempts import Attempts
 
 from quorate import Context
-from quorate.application.durable.step_store_interface import DurableRequest, SuspendTimeouts
+from quorate.application.durable.step_store_interface import SuspendTimeouts
 from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer
+from quorate.wire.moves import AnyMove
 
 Function = Callable[[Context], Awaitable[Any]]
 SOON = SuspendTimeouts(stay_seconds=0.001, held_seconds=0.001, away_seconds_min=0.0)
@@ -246,7 +247,7 @@ class Slow(MemoryStepStore):
         self.is_asked = asyncio.Event()
         self.code = ""
 
-    async def send_move(self, said: DurableRequest) -> MoveAnswer:
+    async def send_move(self, said: AnyMove) -> MoveAnswer:
         if said.kind != "leave":
             return await super().send_move(said)
         self.is_asked.set()

@@ -8,9 +8,9 @@ import pytest
 from attempts import Attempts
 
 from quorate import Context
-from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer, StepsAnswer
+from quorate.wire.moves import AnyMove
 
 
 async def first_of(**runners: Coroutine[Any, Any, Any]) -> str:
@@ -48,7 +48,7 @@ class Together(MemoryStepStore):
         super().__init__(idle="stay")
         self.turn = asyncio.Event()
 
-    async def send_move(self, said: DurableRequest) -> MoveAnswer:
+    async def send_move(self, said: AnyMove) -> MoveAnswer:
         answer = await super().send_move(said)
         if said.kind == "completed" and len(self.ended) < 3:
             await self.turn.wait()
@@ -72,7 +72,7 @@ class Late(MemoryStepStore):
         self.event_is = event_is
         self.is_waited = asyncio.Event()
 
-    async def send_move(self, said: DurableRequest) -> MoveAnswer:
+    async def send_move(self, said: AnyMove) -> MoveAnswer:
         if said.kind == "wait":
             self.is_waited.set()
         if said.kind != "completed" or self.ended:
@@ -114,7 +114,7 @@ class Slow(MemoryStepStore):
         super().__init__(idle="stay")
         self.is_waited, self.is_read, self.looks = (asyncio.Event() for _ in range(3))
 
-    async def send_move(self, said: DurableRequest) -> MoveAnswer:
+    async def send_move(self, said: AnyMove) -> MoveAnswer:
         if said.kind == "wait":
             self.is_waited.set()
         if said.kind != "completed" or self.ended:

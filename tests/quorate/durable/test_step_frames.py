@@ -2,19 +2,20 @@
 
 import asyncio
 import json
-from typing import Any
 
 import msgspec
 import pytest
 from step_link_cluster import Stream
 
-from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.wire.frames.from_node import Begun, Saved
+from quorate.wire.moves import AnyMove, CompletedMove, SleepMove, SleptMove
 from quorate.worker import durable_step_frames
 
 
-def said(name: str, kind: Any = "completed", size: int = 1) -> DurableRequest:
-    return DurableRequest(kind, json.dumps(name).encode(), msgspec.Raw(b"1" * size))
+def said(
+    name: str, kind: type[CompletedMove | SleepMove | SleptMove] = CompletedMove, size: int = 1
+) -> AnyMove:
+    return kind(json.dumps(name).encode(), msgspec.Raw(b"1" * size))
 
 
 async def test_steps_share_a_frame_and_a_function_has_one_frame_in_flight() -> None:
@@ -24,7 +25,7 @@ async def test_steps_share_a_frame_and_a_function_has_one_frame_in_flight() -> N
     assert cluster.frames() == [[(1, 1, "a"), (1, 2, "b"), (2, 1, "c")]]
     answers += [
         one.send_move(said("d")),
-        other.send_move(said("e", "sleep")),
+        other.send_move(said("e", SleepMove)),
         other.send_move(said("f")),
     ]
     assert cluster.frames() == []
@@ -95,7 +96,7 @@ async def test_a_frame_does_not_overtake_a_request_of_the_same_function() -> Non
     """The node would take the request's moves for repetitions, and confirm them unsaved."""
     cluster = Stream()
     store = cluster.link.store_of((1, 1))
-    answers = [store.send_move(said("a", "slept"))]
+    answers = [store.send_move(said("a", SleptMove))]
     assert cluster.frames() == []
     answers.append(store.send_move(said("b")))
     await asyncio.sleep(0)  # A request takes both.

@@ -6,13 +6,13 @@ import json
 import pytest
 from step_link_cluster import Cluster
 
-from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.errors import (
     QueueFull,
     QuorateError,
     Unavailable,
     ValidationError,
 )
+from quorate.wire.moves import AnyMove, CompletedMove
 from quorate.worker import step_store as steps
 
 
@@ -21,8 +21,8 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steps, "PAUSE_SECONDS", 0.001)
 
 
-def said(name: str) -> DurableRequest:
-    return DurableRequest("completed", json.dumps(name).encode())
+def said(name: str) -> AnyMove:
+    return CompletedMove(json.dumps(name).encode())
 
 
 async def test_a_save_is_repeated_until_it_is_answered() -> None:

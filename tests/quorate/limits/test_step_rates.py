@@ -12,7 +12,7 @@ import pytest
 
 from quorate import Argument, Context, JobFailed, NonRetryable, RetryLater, Scheduler, SyncContext
 from quorate.application.durable.rate_tokens import OwedTokens
-from quorate.application.durable.step_store_interface import DurableRequest
+from quorate.wire.moves import AnyMove
 from quorate.worker.step_store import WorkerStepStore
 from tests.quorate.application_site import Site, site
 from tests.quorate.limits.limited_service import finish
@@ -78,7 +78,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     found: list[bytes] = []
     send_move = WorkerStepStore.send_move
 
-    def note(self: WorkerStepStore, move: DurableRequest) -> Any:
+    def note(self: WorkerStepStore, move: AnyMove) -> Any:
         if move.kind == "token":
             found.append(move.name)
         return send_move(self, move)

@@ -23,13 +23,13 @@ from canned_node import (
 from msgspec import Raw, msgpack
 
 from quorate import Client, Context, Scheduler, Worker, errors
-from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.clients.connection.credentials import Credentials
 from quorate.clients.job_request_builder import JobRequest
 from quorate.executors import Tools, executors_for
 from quorate.wire import frames
 from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.frames.from_node import Assignment
+from quorate.wire.moves import AnyMove, CompletedMove
 from quorate.worker import FdLeakDetector, large_output_store, task_declarations
 from quorate.worker.actual_cost_reporting import CostReporter
 from quorate.worker.link_interface import Link, LinkParts, WorkerIdentity
@@ -586,8 +586,8 @@ async def steps(canned: CannedNode) -> AsyncIterator[StepLink]:
         yield link
 
 
-def step(name: str) -> DurableRequest:
-    return DurableRequest("completed", json.dumps(name).encode(), Raw(b"1"))
+def step(name: str) -> AnyMove:
+    return CompletedMove(json.dumps(name).encode(), Raw(b"1"))
 
 
 def numbered(*numbers: int | str) -> dict[str, Any]:
