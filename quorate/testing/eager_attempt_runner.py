@@ -85,7 +85,7 @@ class EagerRunner(Runner):
         self, run: RunningAttempt, error: BaseException | None
     ) -> BaseException | None:
         context, recorder = self.context, self.context.recorder
-        if not (context.has_steps and context.function().is_finishing):
+        if not (context.has_steps and context.function().status.is_finishing):
             error = await super().finish_pending_steps(run, error)
         error = self.error = recorder.problem or error
         is_leaving = recorder.has_left or isinstance(error, BeginAgain)
@@ -244,7 +244,7 @@ class Run:
         another attempt would call a new job."""
         assert self._context is not None
         self._postponements = POSTPONED_MAX
-        self._context.function().halt(ReplayDiverged(problem))
+        self._context.function().status.halt(ReplayDiverged(problem))
         await asyncio.sleep(0)  # Receives the cancellation from `halt`.
         raise asyncio.CancelledError
 

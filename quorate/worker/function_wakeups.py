@@ -22,4 +22,4 @@ def wake_durable_functions(
             context.in_process.poll(records)
         if context.has_steps:
             function = context.function()
-            function.spawn(function.poll(records))
+            function.background.spawn(function.poll(records))

@@ -139,7 +139,7 @@ class RunningAttempt(msgspec.Struct, eq=False):
         return (
             self.created_context is not None
             and self.created_context.has_steps
-            and self.created_context.function().has_raised(error)
+            and self.created_context.function().failures.has_raised(error)
         )
 
     @property

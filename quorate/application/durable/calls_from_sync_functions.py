@@ -300,7 +300,7 @@ def finish_from_thread(context: Context, error: BaseException | None) -> None:
     Raises the attempt's error if that is not `error`."""
     from .interruptible_thread_call import ThreadStopped
 
-    if context.has_steps and not context.function().is_finishing:
+    if context.has_steps and not context.function().status.is_finishing:
         loop = context.event_loop or _background_loop()
         outcome = asyncio.run_coroutine_threadsafe(context.function().finish(error), loop).result()
         if outcome is not None and outcome is not error:

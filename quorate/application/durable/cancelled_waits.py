@@ -65,7 +65,7 @@ class CancelledWaits:
         call_name, source_name = msgspec.json.decode(call.key), msgspec.json.decode(source)
         await self._function.send_move(
             SavedInterruption(
-                TOOK_OVER, call_name, source=source_name, after=self._function.known
+                TOOK_OVER, call_name, source=source_name, after=self._journal.known
             ).as_move(),
             call,
         )
@@ -105,7 +105,7 @@ class CancelledWaits:
                 move,
                 name=key,
                 wait_number=number,
-                began=self._function.known,
+                began=self._journal.known,
                 timeout_seconds=SECONDS_MIN,
             )
         )
@@ -136,7 +136,7 @@ class CancelledWaits:
         receives, self._receives = self._receives, {}
         if begins_again:
             receives |= self._event_waits
-        if not (receives or self.keys) or self._function.is_lost:
+        if not (receives or self.keys) or self._function.status.is_lost:
             return
         for key, call in receives.items():  # An open receive could take a message at any time.
             number = call.wait or getattr(self._journal.opened.get(key), "number", 0)

@@ -46,7 +46,7 @@ class ChangedWaits:
             return
         had, wants = _kind_of(record), _wanted_kind(wanted)
         if had != wants and ("job" in (had, wants) or not self._journal.is_unconsumed(record)):
-            await function.stop(names.other_kind(call.key, had, wants))
+            await function.status.stop(names.other_kind(call.key, had, wants))
         if had == wants and not self._is_outdated(call.key, record, wanted):
             return
         function.expected.reach(record)
@@ -169,7 +169,7 @@ class ChangedWaits:
         """The work is in the background, so that a call of this name waits for it."""
         function = self._function
         if key not in function.background:
-            function.keep_in_background(key, self._close(key, wanted))
+            function.background.keep(key, self._close(key, wanted))
         closing = function.background[key]
         await asyncio.wait((closing,))
         closing.result()

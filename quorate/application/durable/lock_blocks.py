@@ -27,7 +27,7 @@ STRANDED = "its worker has stopped, and no other worker could run the job that i
 
 
 def must_stay(function: Function) -> bool:
-    has_kept_lock = function.is_live or function.journal.was_interrupted
+    has_kept_lock = function.status.is_live or function.journal.was_interrupted
     return has_kept_lock and bool(function.context._lock_blocks)
 
 
@@ -39,16 +39,16 @@ async def stop_at(function: Function, key: bytes, cause: str) -> NoReturn:
         f"this job with {refused_results.ACCEPT} if its values are still valid."
     )
     refusal = RefusedResult(json.decode(decision_name(key, LOCK_LOST)), problem)
-    await refused_results.save(function, refusal, function.known)
-    await function.stop_after_running_steps(problem)
+    await refused_results.save(function, refusal, function.journal.known)
+    await function.status.stop_after_running_steps(problem)
 
 
 def stop_soon(function: Function, cause: str) -> None:
     """Stops the job at one of its open calls, from outside its code."""
-    if function.open and not (function.is_losing_lock or function.is_refused):
+    if function.open and not (function.is_losing_lock or function.status.is_refused):
         function.is_losing_lock = True
         call = max(function.open, key=lambda each: each.state == "waiting")
-        function.spawn(stop_at(function, call.key, cause))
+        function.background.spawn(stop_at(function, call.key, cause))
 
 
 async def require_accepted(function: Function, key: bytes) -> None:
@@ -59,7 +59,7 @@ async def require_accepted(function: Function, key: bytes) -> None:
         return
     record, refusal = found
     if not journal.is_accepted(record):
-        await function.stop_after_running_steps(refusal.problem)
+        await function.status.stop_after_running_steps(refusal.problem)
     refused_results.settle(function, key)
     del journal.refusals[key]
 
@@ -86,6 +86,6 @@ def awaiting_call(function: Function) -> Iterator[None]:
 
 
 async def _calls_lack_worker(function: Function, transport: Transport) -> bool:
-    answer = await function.store.read(function.known)
+    answer = await function.store.read(function.journal.known)
     job_ids = [each.job_id for each in answer.items if each.job_id]
     return any([await job_lacks_worker(transport, job_id) for job_id in job_ids])

@@ -162,7 +162,7 @@ class Decisions:
         """Returns when the decisions that were made so far are saved."""
         for _ in range(2):  # A request that is in flight may lack the latest ones.
             if self.are_unsaved:
-                saver = self._saver = self._saver or self._function.spawn(self._save())
+                saver = self._saver = self._saver or self._function.background.spawn(self._save())
                 await asyncio.wait((saver,))
                 saver.result()
 

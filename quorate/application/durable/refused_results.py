@@ -190,7 +190,7 @@ async def require_usable(function: Function, step: OpenCall) -> None:
     else:
         return  # The result was never saved, or a retry has dropped it.
     if not (may_continue or journal.is_accepted(record)):
-        await function.stop_after_running_steps(refusal.problem)
+        await function.status.stop_after_running_steps(refusal.problem)
     if not step.is_done_without_result:  # Otherwise the step's own record settles the refusal.
         settle(function, step.key)
     del journal.refusals[step.key]

@@ -139,7 +139,7 @@ async def stop(function: Function, refusal: RefusedResult) -> Exception:
 
 async def _save(function: Function, refusal: RefusedResult) -> None:
     name, value = json.encode(REFUSAL_NAME), Raw(json.encode(refusal))
-    await function.send_move(CompletedMove(name=name, value=value, began=function.known))
+    await function.send_move(CompletedMove(name=name, value=value, began=function.journal.known))
 
 
 def is_own_record(record: StepView) -> bool:
@@ -196,7 +196,7 @@ async def saved_result(function: Function, task: Task[Any]) -> bytes:
 
 
 def _halt(function: Function, refusal: RefusedResult) -> Exception:
-    error = function.halted = ReplayDiverged(refusal.problem)
+    error = function.status.halted = ReplayDiverged(refusal.problem)
     return error
 
 

@@ -74,7 +74,7 @@ class RepeatedNames:
             uses = self._uses[key] = Uses(fingerprint, owner, key, kind)
             self._watch(uses, call)
             return name
-        if function.is_refused:
+        if function.status.is_refused:
             return name
         if problem := self._obstacle(uses, kind, fingerprint, owner):
             raise StepNameError(
@@ -116,7 +116,7 @@ class RepeatedNames:
         if kind != "sleep" and self._is_parallel(uses, owner):
             return "and may run in parallel"
         may_have_effect = kind == "call" or uses.last_key in function.journal.key_uses
-        if may_have_effect and uses.last_key in function.failed_calls:
+        if may_have_effect and uses.last_key in function.failures.failed_calls:
             return "and the second would repeat a failed effect under a new idempotency key"
         return ""
 

@@ -126,7 +126,7 @@ class SavedValueTypes:
             if predecessors:
                 self._save(TypeRecord(json.decode(key), contract.text))
             else:
-                self._deferred.append((key, contract, self._function.known))
+                self._deferred.append((key, contract, self._journal.known))
 
     def _needs_own_record(self, contract: Contract) -> bool:
         """`_possible_types` misses a dict, and a change to another of the recorded types."""
@@ -170,7 +170,7 @@ class SavedValueTypes:
                 self._save(TypeRecord(record.name, earlier.text, is_given_up=True))
             elif problem:
                 name = names.format_key(names.read(record.name))
-                await self._function.stop(
+                await self._function.status.stop(
                     f"The saved result of {name!r} does not match its current type: {problem}. "
                     "Keep the earlier type until such jobs have ended."
                 )

@@ -17,7 +17,7 @@ async def stop_for_secret_name(function: Function, call: OpenCall, text: bytes) 
     try:
         secrets.refuse(text, "name", PayloadInvalid)
     except PayloadInvalid:
-        await function.stop_after_running_steps(
+        await function.status.stop_after_running_steps(
             f"The name {mask_text(text.decode())} contains a secret of this job, and would be "
             "stored. Leave the secret out of the name, and the job continues."
         )

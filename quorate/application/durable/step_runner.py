@@ -28,6 +28,7 @@ from ..attempts.exception_reports import is_retry_later
 from ..attempts.progress_timer import ProgressTimer
 from . import refused_results, saved_errors, step_keys, stream_chunks
 from . import step_names as names
+from .attempt_status import POLL_SECONDS
 from .calls_from_sync_functions import STOP_SECONDS
 from .interruptible_thread_call import is_thread_stopped
 from .open_call import WAITS
@@ -41,7 +42,6 @@ lazy from .function_attempt import Function
 lazy from .open_call import OpenCall
 
 CUT_OFF_SECONDS = 5.0  # that a completed function waits for threads whose steps it has cut off
-POLL_SECONDS = 0.1
 
 Call = Callable[[], Awaitable[Any]]
 
@@ -75,7 +75,7 @@ class StepRunner:
         is_first_try = record is None
         if record is not None or key in journal.first_names or key in self._cancelled_steps:
             await self._resume_step(step, tries, record)
-            known = function.known
+            known = journal.known
         while True:
             if journal.room_pause_seconds or known >= STEPS_MAX or not self._store.is_held():
                 await self._await_ownership_and_capacity(step)
@@ -123,21 +123,21 @@ class StepRunner:
                         )
                     step.is_shielded |= step.has_undo and threads.has_read_key  # See `Undos`.
                     await self._save_failure(step, failure, error, tries)
-                    known = function.known
+                    known = journal.known
                     continue
                 try:
                     text, step.result_types = encode_step_result(
                         value, key, step.codec, self._context._secrets, step.keeps
                     )
                     if step.has_undo:
-                        function.undos.note_result(key, function.known + 1, text, step.result_types)
+                        function.undos.note_result(key, journal.known + 1, text, step.result_types)
                         if deferred is not None:
                             raise deferred
                     if self._context.has_sent and (chunks := self._context.sending) is not None:
                         # A replay of the step sends no chunks.
                         await self._context._while_paused(chunks.taken())
                     if function.decisions.are_unsaved and not (
-                        self._context._cancelled or function.is_refused
+                        self._context._cancelled or function.status.is_refused
                     ):
                         # A replay must not deliver the result first.
                         await function.decisions.save()
@@ -169,9 +169,9 @@ class StepRunner:
                     break
                 return text
             except asyncio.CancelledError:
-                is_unknown = text is None and not function.is_lost
+                is_unknown = text is None and not function.status.is_lost
                 if is_unknown and (use := self._key_use(threads, began)) is not None:
-                    function.keep_in_background(use.name, self._save_key_use(use))
+                    function.background.keep(use.name, self._save_key_use(use))
                 self._on_cancelled(step, threads, tries, began, text)
                 raise
             finally:
@@ -180,9 +180,9 @@ class StepRunner:
         if isinstance(self._store, NullStepStorage):  # A direct call has no job to stop.
             raise StepRefused(refused[0].problem)
         saving = self._save_refused(step, threads, tries, began, *refused)
-        function.keep_in_background(key, saving)
+        function.background.keep(key, saving)
         step.state = "held"
-        return await function.stop_after_running_steps(refused[0].problem)
+        return await function.status.stop_after_running_steps(refused[0].problem)
 
     def _with_progress_timer(self, call: Call, seconds: float) -> Call:
         context = self._context
@@ -265,8 +265,8 @@ class StepRunner:
         elif isinstance(move, FailedMove):
             assert isinstance(move.value, Raw)
             restored = saved_errors.restore_error(move.value)
-            self._function.final_errors.append(restored)
-            self._function.note_failed(step.key)
+            self._function.failures.final_errors.append(restored)
+            self._function.failures.note_failed(step.key)
             raise restored.with_traceback(error.__traceback__) from restored.__cause__
         stream_chunks.invalidate_chunks(self._context, step.key)
         step.failed_on = tries.failed_on
@@ -301,7 +301,7 @@ class StepRunner:
             if (use := self._key_use(threads, began)) is not None:
                 await function.send_move(use)
         except StepRefused as error:
-            function.halt(error)
+            function.status.halt(error)
 
     async def _resume_step(
         self, step: OpenCall, tries: StepRetries, record: StepView | None
@@ -325,7 +325,7 @@ class StepRunner:
     async def _await_ownership_and_capacity(self, step: OpenCall) -> None:
         """Returns when this attempt certainly owns the job, and the cluster can save a result."""
         await self.wait_for_capacity(step)
-        if self._function.known >= STEPS_MAX and not self._function.undos.is_running:
+        if self._journal.known >= STEPS_MAX and not self._function.undos.is_running:
             raise StepRefused(
                 f"Step {names.format_key(step.key)!r} was not started, because a job has at "
                 f"most {STEPS_MAX} steps and waits. Raise BeginAgain to restart the job "
@@ -352,8 +352,8 @@ class StepRunner:
     async def _wait_before_retry(
         self, step: OpenCall, until: float, *, is_postponed: bool, must_suspend: bool = False
     ) -> None:
-        if self._function.is_finishing:
-            await self._function.refuse()
+        if self._function.status.is_finishing:
+            await self._function.status.refuse()
         self._function.undos.postpone_if_timed_out(step.key, until - self._store.time())
         await self._function.waits.until(
             step, until, must_suspend=must_suspend, is_imposed=not is_postponed
@@ -376,9 +376,9 @@ class StepRunner:
         has_calls = threads.calls and not self._context.is_stopped  # Else the worker awaits them.
         if text is not None and key in function.unacknowledged:
             step.result = _completed_record(step, text, began)
-        elif (text is not None and not function.is_lost) or threads.left or has_calls:
+        elif (text is not None and not function.status.is_lost) or threads.left or has_calls:
             self._threads.add(threads)
-            function.keep_in_background(key, self._save_late(step, threads, tries, began, text))
+            function.background.keep(key, self._save_late(step, threads, tries, began, text))
 
     async def _save_late(
         self,
@@ -415,7 +415,7 @@ class StepRunner:
             else:
                 refusal = refused_results.lost_result(Producer.of(step), error)
             if step.has_undo:
-                self._function.halt_after_running_steps(refusal.problem)
+                self._function.status.halt_after_running_steps(refusal.problem)
             await self._save_refused(step, threads, tries, began, refusal, text)
 
     async def _save_result(
@@ -423,9 +423,7 @@ class StepRunner:
     ) -> None:
         """Saves a result that the step's call does not return, for the next call with its name."""
         await stream_chunks.wait_for_acks(self._context)
-        self._function.undos.note_result(
-            step.key, self._function.known + 1, text, step.result_types
-        )
+        self._function.undos.note_result(step.key, self._journal.known + 1, text, step.result_types)
         await self._function.send_move(self._completion(step, threads, text, began, tries.seconds))
         self._journal.saved[step.key] = _completed_record(step, text, began)
 
@@ -446,7 +444,7 @@ class StepRunner:
         if context.unawaited is not None and context.unawaited.may_begin():
             with suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
-        function.is_finishing = True
+        function.status.is_finishing = True
         # No attempt follows a completed one, so the wait for abandoned steps can be limited.
         give_up_at = math.inf if has_failed else loop.time() + CUT_OFF_SECONDS
         interrupt_at, is_stopped = math.inf, False
@@ -464,7 +462,7 @@ class StepRunner:
                 for threads in self._threads:
                     threads.interrupt()
                 if now >= give_up_at or (
-                    function.is_lost and not self._threads and not function.open
+                    function.status.is_lost and not self._threads and not function.open
                 ):
                     return
             ends = [*(call.end() for call in function.open), *function.background.values()]

@@ -99,7 +99,7 @@ class SavingHandle[R](Handle[R], kw_only=True):
         except (JobFailed, JobCancelled, JobSkipped) as error:
             if (context := _context_between_steps()) is None:
                 raise
-            context.function().fail_for_good(error)
+            context.function().failures.fail_for_good(error)
 
 
 class SavingSyncHandle[R](SyncHandle[R]):
