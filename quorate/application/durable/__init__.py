@@ -2,9 +2,13 @@
 
 `DurableMethods` (context_methods.py) is the API on `Context`. It delegates to one `Function`
 (function_attempt.py) per attempt, which reads the `StepJournal` and writes to a `Store`. A *move*
-is one request to the store. A `TaskScope` tracks the function's asyncio tasks (its *branches*) and
-timers. The `Sequencer` (replay_order.py) delivers its *inputs*: results, expired timers and the
-job's cancellation. `OpenWaits` suspends a function that only waits, and a later attempt replays it.
+is one request to the store, and has a type for each kind (quorate/wire/moves.py). A `TaskScope`
+tracks the function's asyncio tasks (its *branches*) and timers. The `Sequencer` (replay_order.py)
+delivers its *inputs*: results, expired timers and the job's cancellation. `OpenWaits` suspends a
+function that only waits, and a later attempt replays it.
+
+`Function` builds its helpers. Give a new helper the parts that it needs, such as the journal, the
+`AttemptStatus` or `send_move`, instead of the whole `Function`.
 
 The states of a call (`OpenCall.state`):
 

@@ -4,27 +4,28 @@ Only the second kind releases the function's locks.
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
-lazy from .function_attempt import Function
 lazy from .open_call import OpenCall
-lazy from .task_scope import Branch
+lazy from .task_scope import Branch, TaskScope
 
 
-def only_listens(function: Function) -> bool:
+def only_listens(scope: TaskScope, open_calls: Collection[OpenCall]) -> bool:
     """Returns whether a wait for a sender is open, while the code awaits only other calls."""
-    root = function.scope.root
-    if root is None or not any(call.awaits_sender for call in function.open):
+    root = scope.root
+    if root is None or not any(call.awaits_sender for call in open_calls):
         return False
-    awaited = [*_awaited_calls(function, root)]
+    awaited = [*_awaited_calls(scope, open_calls, root)]
     return bool(awaited) and not any(call.awaits_sender for call in awaited)
 
 
-def _awaited_calls(function: Function, root: Branch) -> Iterator[OpenCall]:
+def _awaited_calls(
+    scope: TaskScope, open_calls: Collection[OpenCall], root: Branch
+) -> Iterator[OpenCall]:
     """Yields the open calls that the main task awaits, directly or through other tasks."""
-    calls = {call.task: call for call in function.open}
-    others = (each for each in function.scope.branches if each is not root)
+    calls = {call.task: call for call in open_calls}
+    others = (each for each in scope.branches if each is not root)
     unvisited: dict[Any, Branch] = {each.task: each for each in others if each.task is not None}
     graph = None
     branches = [root]

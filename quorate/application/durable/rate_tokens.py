@@ -22,8 +22,12 @@ from contextlib import nullcontext
 
 from ...wire.moves import TokenMove
 from .clean_up_blocks import chain, is_cleaning_up, stack
-lazy from .function_attempt import Function
+lazy from ..context import Context
 lazy from .open_call import OpenCall
+lazy from .step_journal import StepJournal
+lazy from .step_store_interface import SendMove, Store
+lazy from .step_undo import Undos
+lazy from .waits_and_suspension import OpenWaits
 
 
 class OwedToken:
@@ -31,35 +35,61 @@ class OwedToken:
 
     def __init__(self) -> None:
         self.is_settled = False
-        self._step = b""  # The cluster keeps a place in line under this name.
-        self._refusals = 0
-        self._ask_at = 0.0
-        self._lock = asyncio.Lock()
+        self.step_key = b""  # The cluster keeps a place in line under this name.
+        self.refusals = 0
+        self.ask_at = 0.0
+        self.lock = asyncio.Lock()
 
-    async def take(self, function: Function, step: OpenCall) -> None:
+
+class TokenTaker:
+    """Takes the tokens of one attempt from the cluster."""
+
+    def __init__(
+        self,
+        context: Context,
+        store: Store,
+        journal: StepJournal,
+        undos: Undos,
+        waits: OpenWaits,
+        send_move: SendMove,
+    ) -> None:
+        self._context = context
+        self._store = store
+        self._journal = journal
+        self._undos = undos
+        self._waits = waits
+        self._send_move = send_move
+
+    async def take(self, token: OwedToken, step: OpenCall) -> None:
         """Returns when the step may run. Like any wait, this takes no slot, and the function may
         be suspended. The function's timeouts around this step alone do not run meanwhile."""
-        if _is_counted(function, step) and not _cleans_up_after_error(step):
+        if self._is_counted(step) and not _cleans_up_after_error(step):
             with nullcontext() if step.branch is None else step.branch.pausing_timeouts():
-                await self._wait(function, step)
-        self.is_settled = True
+                await self._wait(token, step)
+        token.is_settled = True
 
-    async def _wait(self, function: Function, step: OpenCall) -> None:
-        self._step = self._step or step.key
-        while not self.is_settled and _is_counted(function, step):
-            refusals = self._refusals
+    async def _wait(self, token: OwedToken, step: OpenCall) -> None:
+        token.step_key = token.step_key or step.key
+        while not token.is_settled and self._is_counted(step):
+            refusals = token.refusals
             if refusals:
-                await function.waits.until(step, self._ask_at, step.key, is_imposed=True)
-            async with self._lock:  # One request serves all steps that share the token.
-                is_due = refusals == self._refusals and not self.is_settled
-                if is_due and _is_counted(function, step):
-                    await self._ask(function)
+                await self._waits.until(step, token.ask_at, step.key, is_imposed=True)
+            async with token.lock:  # One request serves all steps that share the token.
+                is_due = refusals == token.refusals and not token.is_settled
+                if is_due and self._is_counted(step):
+                    await self._ask(token)
 
-    async def _ask(self, function: Function) -> None:
-        answer = await function.send_move(TokenMove(name=self._step))
-        self.is_settled = not answer.seconds
-        self._refusals += not self.is_settled
-        self._ask_at = function.store.time() + answer.seconds
+    async def _ask(self, token: OwedToken) -> None:
+        answer = await self._send_move(TokenMove(name=token.step_key))
+        token.is_settled = not answer.seconds
+        token.refusals += not token.is_settled
+        token.ask_at = self._store.time() + answer.seconds
+
+    def _is_counted(self, step: OpenCall) -> bool:
+        """Returns whether a rate applies to the job, and the step is neither an undo nor clean-up
+        after a cancellation."""
+        is_clean_up = self._context._cancelled or self._undos.is_running or step.is_hurried
+        return self._journal.needs_tokens and not is_clean_up
 
 
 class OwedTokens:
@@ -102,10 +132,3 @@ def _cleans_up_after_error(step: OpenCall) -> bool:
     for branch in () if step.branch is None else step.branch.lineage():
         frames += [frame for _, frame in chain(branch.work)]
     return any(is_cleaning_up(frame, in_exits=False) for frame in frames)
-
-
-def _is_counted(function: Function, step: OpenCall) -> bool:
-    """Returns whether a rate applies to the job, and the step is neither an undo nor clean-up after
-    a cancellation."""
-    is_clean_up = function.context._cancelled or function.undos.is_running or step.is_hurried
-    return function.journal.needs_tokens and not is_clean_up

@@ -32,8 +32,12 @@ from ...wire.durable_values import (
 from ...wire.moves import CompletedMove
 from .step_names import begins_with
 from .task_scope import TIMERS_MAX, TimerId
-lazy from .function_attempt import Function
+lazy from .background_work import BackgroundWork
+lazy from .expected_work import ExpectedWork
 lazy from .open_call import OpenCall
+lazy from .replay_order import Sequencer
+lazy from .step_journal import StepJournal
+lazy from .step_store_interface import SendMove
 
 
 class KeyParts(msgspec.Struct, array_like=True, frozen=True):
@@ -119,10 +123,22 @@ def interruption_of(item: StepView) -> SavedInterruption | None:
 
 
 class Decisions:
-    """Records, saves and replays the decisions of one attempt."""
+    """Records, saves and replays the decisions of one attempt. `added` is a live view of
+    `ReplayRule.added`."""
 
-    def __init__(self, function: Function) -> None:
-        self._function = function
+    def __init__(
+        self,
+        journal: StepJournal,
+        expected: ExpectedWork,
+        added: list[bytes],
+        background: BackgroundWork,
+        send_move: SendMove,
+    ) -> None:
+        self._journal = journal
+        self._expected = expected
+        self._added = added
+        self._background = background
+        self._send_move = send_move
         self._unsaved: list[SavedInterruption] = []
         self._saver: asyncio.Task[None] | None = None
         self.are_unsaved = False
@@ -133,7 +149,7 @@ class Decisions:
     def note_input(self, place: int, call: OpenCall | None = None) -> None:
         self.inputs += 1
         self.received = max(self.received, place)
-        added = self._function.rule.added
+        added = self._added
         if place > self.received_undeclared and not (
             added and call and begins_with(call.key, added)
         ):
@@ -148,7 +164,7 @@ class Decisions:
     def add_start(self, kind: str, key: bytes) -> SavedInterruption:
         """Adds a decision that precedes a call, and so can record the name in its key."""
         decision = self.add(kind, key)
-        decision.key_name = msgspec.json.decode(self._function.journal.key_name(key))
+        decision.key_name = msgspec.json.decode(self._journal.key_name(key))
         return decision
 
     def add_timer(self, key: bytes, timer: TimerId) -> None:
@@ -162,7 +178,7 @@ class Decisions:
         """Returns when the decisions that were made so far are saved."""
         for _ in range(2):  # A request that is in flight may lack the latest ones.
             if self.are_unsaved:
-                saver = self._saver = self._saver or self._function.background.spawn(self._save())
+                saver = self._saver = self._saver or self._background.spawn(self._save())
                 await asyncio.wait((saver,))
                 saver.result()
 
@@ -170,18 +186,18 @@ class Decisions:
         await asyncio.sleep(0)  # `_saver` is set, even if the task has started eagerly.
         decisions, self._unsaved = self._unsaved, []
         try:
-            await asyncio.gather(*(self._function.send_move(each.as_move()) for each in decisions))
+            await asyncio.gather(*(self._send_move(each.as_move()) for each in decisions))
         except BaseException:
             self._unsaved[:0] = decisions  # Nothing may go on without them.
             raise
         finally:
             self._saver, self.are_unsaved = None, bool(self._unsaved)
 
-    async def replay(self, call: OpenCall) -> None:
+    async def replay(self, call: OpenCall, sequencer: Sequencer) -> None:
         """Holds a call that an earlier attempt has cut off until the code cancels it again. The
         decisions after that belong to the next call with the same name."""
-        expected, sequencer = self._function.expected, self._function.sequencer
-        recorded, cut_off = self._function.journal.decisions[call.key], None
+        expected = self._expected
+        recorded, cut_off = self._journal.decisions[call.key], None
         while recorded and (cut_off is None or recorded[0].is_late):
             decision = recorded.popleft()
             if (entry := expected.find(decision)) is not None:
@@ -192,7 +208,7 @@ class Decisions:
                 expected.reach(decision)
         if cut_off is None:
             return
-        if (record := self._function.journal.saved.get(call.key)) is not None:
+        if (record := self._journal.saved.get(call.key)) is not None:
             expected.reach(record)  # The step has had its effect, but the code may not get it.
         call.is_cut_off_again = True
         try:

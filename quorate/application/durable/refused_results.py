@@ -49,8 +49,11 @@ from ...wire.moves import CompletedMove
 from . import step_names as names
 from .step_result_encoding import Keeps, StepRefused, result_decoder
 lazy from ..attempts.job_secrets import JobSecrets
-lazy from .function_attempt import Function
+lazy from .attempt_status import AttemptStatus
 lazy from .open_call import OpenCall
+lazy from .recorded_cancels_and_timeouts import Decisions
+lazy from .step_journal import StepJournal
+lazy from .step_store_interface import SendMove
 
 ANNOTATION_CHARS_MAX = 300
 COLLECTIONS = (list, tuple, set, frozenset)
@@ -166,41 +169,50 @@ def is_usable(refusal: RefusedResult, codec: Codec, text: bytes) -> bool:
     return layout == refusal.layout
 
 
-async def save(function: Function, refusal: RefusedResult, began: int) -> None:
-    key = names.read(refusal.of)
-    masked = replace(refusal, problem=mask_text(refusal.problem))
-    name, value = decision_name(key, REFUSED_RESULT), Raw(json.encode(masked))
-    answer = await function.send_move(CompletedMove(name=name, value=value, began=began))
-    record = StepView(json.decode(name), "step", "completed", answer.number, began)
-    function.journal.refusals[key] = record, refusal
+class Refusals:
+    """Saves the refusals of one attempt, and checks those of earlier attempts."""
 
+    def __init__(
+        self, journal: StepJournal, decisions: Decisions, status: AttemptStatus, send_move: SendMove
+    ) -> None:
+        self._journal = journal
+        self._decisions = decisions
+        self._status = status
+        self._send_move = send_move
 
-async def require_usable(function: Function, step: OpenCall) -> None:
-    """Stops the job if the step's result was refused, and this code cannot continue with it."""
-    journal, codec = function.journal, step.codec
-    if codec is None or (found := journal.refusals.get(step.key)) is None:
-        return
-    record, refusal = found
-    saved = journal.saved.get(step.key)
-    if refusal.is_lost:
-        step.is_done_without_result = is_usable(refusal, codec, b"")
-        may_continue = step.is_done_without_result
-    elif saved is not None and saved.status == "completed":
-        may_continue = is_usable(refusal, codec, bytes(saved.result))
-    else:
-        return  # The result was never saved, or a retry has dropped it.
-    if not (may_continue or journal.is_accepted(record)):
-        await function.status.stop_after_running_steps(refusal.problem)
-    if not step.is_done_without_result:  # Otherwise the step's own record settles the refusal.
-        settle(function, step.key)
-    del journal.refusals[step.key]
+    async def save(self, refusal: RefusedResult, began: int) -> None:
+        key = names.read(refusal.of)
+        masked = replace(refusal, problem=mask_text(refusal.problem))
+        name, value = decision_name(key, REFUSED_RESULT), Raw(json.encode(masked))
+        answer = await self._send_move(CompletedMove(name=name, value=value, began=began))
+        record = StepView(json.decode(name), "step", "completed", answer.number, began)
+        self._journal.refusals[key] = record, refusal
 
+    async def require_usable(self, step: OpenCall) -> None:
+        """Stops the job if the step's result was refused, and this code cannot use it."""
+        journal, codec = self._journal, step.codec
+        if codec is None or (found := journal.refusals.get(step.key)) is None:
+            return
+        record, refusal = found
+        saved = journal.saved.get(step.key)
+        if refusal.is_lost:
+            step.is_done_without_result = is_usable(refusal, codec, b"")
+            may_continue = step.is_done_without_result
+        elif saved is not None and saved.status == "completed":
+            may_continue = is_usable(refusal, codec, bytes(saved.result))
+        else:
+            return  # The result was never saved, or a retry has dropped it.
+        if not (may_continue or journal.is_accepted(record)):
+            await self._status.stop_after_running_steps(refusal.problem)
+        if not step.is_done_without_result:  # Otherwise the step's own record settles the refusal.
+            self.settle(step.key)
+        del journal.refusals[step.key]
 
-def settle(function: Function, key: bytes) -> None:
-    """Records that the job has gone past the refusal."""
-    settled = function.decisions.add(ADDED, decision_name(key, REFUSED_RESULT))
-    settled.settles = json.decode(key)
-    settled.after = 0  # It is no work that could have followed a failure.
+    def settle(self, key: bytes) -> None:
+        """Records that the job has gone past the refusal."""
+        settled = self._decisions.add(ADDED, decision_name(key, REFUSED_RESULT))
+        settled.settles = json.decode(key)
+        settled.after = 0  # It is no work that could have followed a failure.
 
 
 def _parts(value: Any) -> Iterable[Any] | None:

@@ -190,7 +190,7 @@ async def saved_result(function: Function, task: Task[Any]) -> bytes:
             if refused_results.layout_of_copy(codec, text) is None:
                 raise _halt(function, refusal)
             return text
-    refused_results.settle(function, KEY)
+    function.refusals.settle(KEY)
     await function.decisions.save()
     raise RetryLater(0, "the task runs again, because its refused result was given up")
 

@@ -35,7 +35,10 @@ from ..arguments.sender_shapes import (
 )
 from . import step_names as names
 from .recorded_cancels_and_timeouts import SavedInterruption
-lazy from .function_attempt import Function
+lazy from .attempt_status import AttemptStatus
+lazy from .recorded_cancels_and_timeouts import Decisions
+lazy from .step_journal import StepJournal
+lazy from .step_store_interface import SendMove
 
 VALUE = "value"  # the only parameter of these contracts
 RECORDS_MAX = 20  # With more records, a job records only the first call of each type.
@@ -78,9 +81,13 @@ def _changed_meaning(text: bytes, codec: Codec, earlier: Contract) -> str:
 class SavedValueTypes:
     """The types of one attempt. Shapes identify a type, because defaults may vary by process."""
 
-    def __init__(self, function: Function) -> None:
-        self._function = function
-        self._journal = function.journal
+    def __init__(
+        self, journal: StepJournal, decisions: Decisions, status: AttemptStatus, send_move: SendMove
+    ) -> None:
+        self._journal = journal
+        self._decisions = decisions
+        self._status = status
+        self._send_move = send_move
         self._saved: list[tuple[int, Any, Contract]] = []  # record number, call and contract
         self._given_up: dict[Contract, int] = {}  # for the calls that began before this number
         for decision in self._journal.types:
@@ -140,7 +147,7 @@ class SavedValueTypes:
         ]
         if records:
             note = SavedInterruption(ADDED, TYPES, source=records)
-            await self._function.send_move(note.as_move())
+            await self._send_move(note.as_move())
             del self._deferred[: len(records)]
 
     def _possible_types(self, key: bytes) -> list[Contract]:
@@ -170,12 +177,12 @@ class SavedValueTypes:
                 self._save(TypeRecord(record.name, earlier.text, is_given_up=True))
             elif problem:
                 name = names.format_key(names.read(record.name))
-                await self._function.status.stop(
+                await self._status.stop(
                     f"The saved result of {name!r} does not match its current type: {problem}. "
                     "Keep the earlier type until such jobs have ended."
                 )
 
     def _save(self, record: TypeRecord) -> None:
-        decision = self._function.decisions.add(ADDED, names.read(TYPES))
+        decision = self._decisions.add(ADDED, names.read(TYPES))
         decision.source = [record]
         decision.after = 0  # It is no work that could have followed a failure.

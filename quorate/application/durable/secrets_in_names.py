@@ -2,22 +2,23 @@
 
 from ...clients.texts.log_masking import mask_text
 from ...errors import PayloadInvalid
-lazy from .function_attempt import Function
+lazy from ..attempts.job_secrets import JobSecrets
+lazy from .attempt_status import AttemptStatus
 lazy from .open_call import OpenCall
+lazy from .step_journal import StepJournal
 
 
-async def stop_for_secret_name(function: Function, call: OpenCall, text: bytes) -> None:
+async def stop_for_secret_name(
+    secrets: JobSecrets, journal: StepJournal, status: AttemptStatus, call: OpenCall, text: bytes
+) -> None:
     """Stops the job if the JSON of a call's name or events contains a secret, unless the call is
     saved already."""
-    secrets = function.context._secrets
-    journal = function.journal
-    assert secrets is not None
     if call.key in journal.saved or call.key in journal.opened:
         return
     try:
         secrets.refuse(text, "name", PayloadInvalid)
     except PayloadInvalid:
-        await function.status.stop_after_running_steps(
+        await status.stop_after_running_steps(
             f"The name {mask_text(text.decode())} contains a secret of this job, and would be "
             "stored. Leave the secret out of the name, and the job continues."
         )

@@ -7,12 +7,14 @@ The replay waits about ten seconds for asyncio tasks that only sleep or loop, an
 for others.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from .clean_up_blocks import chain
 from .task_scope import SLEEP_CALLBACK, Branch, Timer
-lazy from .function_attempt import Function
 lazy from .open_call import OpenCall
+lazy from .replay_rule import ReplayRule
+lazy from .task_scope import TaskScope
+lazy from .waits_and_suspension import OpenWaits
 
 ORDER_SECONDS = 5.0  # Then later results come first, as a release may have removed the call.
 REACH_SECONDS = 60.0  # Then the call counts as skipped.
@@ -22,9 +24,19 @@ THREAD_SECONDS = 1.0  # The same for threads that a plain function may have star
 class StalledReplay:
     """The waits of one attempt's sequencer. `is_waiting` describes its current turn."""
 
-    def __init__(self, function: Function) -> None:
-        self._function, self._scope = function, function.scope
-        self._has_time = function.sequencer.has_time
+    def __init__(
+        self,
+        scope: TaskScope,
+        open_calls: Collection[OpenCall],
+        rule: ReplayRule,
+        waits: OpenWaits,
+        has_time: Callable[[object, float], bool],
+    ) -> None:
+        self._scope = scope
+        self._open_calls = open_calls
+        self._rule = rule
+        self._waits = waits
+        self._has_time = has_time
         self.is_waiting = False
         self._held_timers: dict[Timer, None] = {}
         self._awaited: dict[Branch, object] = {}  # What each branch awaited after the last result.
@@ -45,7 +57,7 @@ class StalledReplay:
         """Returns whether to go on waiting for work that the code must reach."""
         self.is_waiting = not self.is_out_of_time and self._has_time(reason, REACH_SECONDS)
         # The work of another release is more likely gone than behind a heartbeat.
-        if self.is_waiting and self._function.rule.crosses_releases and self._has_only_heartbeats():
+        if self.is_waiting and self._rule.crosses_releases and self._has_only_heartbeats():
             self.is_waiting = self._has_time((reason, "heartbeats"), ORDER_SECONDS)
         return self.is_waiting
 
@@ -53,9 +65,9 @@ class StalledReplay:
     def is_out_of_time(self) -> bool:
         """Whether the replay must be judged now. A stop passes the job to another version, whereas
         a timeout would use a retry."""
-        if not self._function.rule.covers_all_releases:
+        if not self._rule.covers_all_releases:
             return False
-        return not self._has_time("timeout", self._function.waits.seconds_to_stay)
+        return not self._has_time("timeout", self._waits.seconds_to_stay)
 
     def may_be_queued_behind(self, calls: Iterable[OpenCall]) -> bool:
         """Whether I/O may have put another branch behind these held calls, as at a lock. A busy
@@ -90,7 +102,7 @@ class StalledReplay:
 
     def timers_to_fire(self) -> Iterable[Timer]:
         """Returns the due timers, except those that are due only because the replay waits."""
-        due, calls = self._scope.due, self._function.open
+        due, calls = self._scope.due, self._open_calls
         if not (self.is_waiting and due):
             return due
         active = _lineages(c for c in calls if c.state == "running" or c.is_cut_off_again)

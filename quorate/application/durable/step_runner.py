@@ -290,14 +290,14 @@ class StepRunner:
         step.result_types = ""
         try:
             await function.decisions.save()
-            await refused_results.save(function, refusal, began)
+            await function.refusals.save(refusal, began)
             if not refusal.is_lost:
                 try:
                     await self._save_result(step, threads, tries, began, text)
                     return
                 except StepRefused as error:
                     lost = refused_results.lost_result(Producer.of(step), error)
-                    await refused_results.save(function, lost, began)
+                    await function.refusals.save(lost, began)
             if (use := self._key_use(threads, began)) is not None:
                 await function.send_move(use)
         except StepRefused as error:
@@ -359,7 +359,7 @@ class StepRunner:
             step, until, must_suspend=must_suspend, is_imposed=not is_postponed
         )
         if self._journal.needs_tokens:
-            await OwedToken().take(self._function, step)
+            await self._function.tokens.take(OwedToken(), step)
 
     # -- what goes on after a step is cancelled --------------------------------------------------
 
