@@ -189,8 +189,9 @@ class TraceExporter(Actor):
             log.warning(
                 "the export of traces partly failed: the collector refuses some traces (%s of "
                 "this request): %.500s",
-                partial_success.refused, partial_success.message or "it does not say why",
-            )  # fmt: skip
+                partial_success.refused,
+                partial_success.message or "it does not say why",
+            )
         self._was_partly_refused = bool(is_refused)
 
 
@@ -234,29 +235,46 @@ def spans_of(finished: Finished, seed: str) -> Iterator[Span]:
     if extra is not None:
         attributes["schedule"] = extra.schedule_id
     yield _span(
-        seed, job.id, JOB_SPAN, spec.name, INTERNAL, job.created_ms, finished.finished_ms,
-        attributes, finished.error_message,
-    )  # fmt: skip
+        seed=seed,
+        job_id=job.id,
+        part=JOB_SPAN,
+        name=spec.name,
+        kind=INTERNAL,
+        start_ms=job.created_ms,
+        end_ms=finished.finished_ms,
+        attributes_by_key=attributes,
+        message=finished.error_message,
+    )
     wait_start_ms = job.created_ms
     for each in _attempts(finished):
         yield _span(
-            seed,
-            job.id,
-            f"wait {each.number}",
-            "wait",
-            INTERNAL,
-            wait_start_ms,
-            each.started_ms,
-            attributes_by_key,
+            seed=seed,
+            job_id=job.id,
+            part=f"wait {each.number}",
+            name="wait",
+            kind=INTERNAL,
+            start_ms=wait_start_ms,
+            end_ms=each.started_ms,
+            attributes_by_key=attributes_by_key,
         )
         details = {
-            **attributes_by_key, "operation": "process", "attempt": each.number,
-            "worker": f"w{each.worker_id}", "error": each.error_type,
-        }  # fmt: skip
+            **attributes_by_key,
+            "operation": "process",
+            "attempt": each.number,
+            "worker": f"w{each.worker_id}",
+            "error": each.error_type,
+        }
         yield _span(
-            seed, job.id, each.number, f"attempt {each.number}", CONSUMER, each.started_ms,
-            each.ended_ms, details, each.error_message,
-        )  # fmt: skip
+            seed=seed,
+            job_id=job.id,
+            part=each.number,
+            name=f"attempt {each.number}",
+            kind=CONSUMER,
+            start_ms=each.started_ms,
+            end_ms=each.ended_ms,
+            attributes_by_key=details,
+            message=each.error_message,
+        )
         wait_start_ms = each.ended_ms
 
 
@@ -267,15 +285,27 @@ def _attempts(finished: Finished) -> Iterator[Attempt]:
     if job.started_ms and all(each.number != job.attempt for each in past):
         has_failed = job.state == lifecycle.FAILED
         yield Attempt(
-            job.attempt, job.worker_id, job.started_ms, finished.finished_ms, "",
-            finished.error_type if has_failed else "", finished.error_message if has_failed else "",
-        )  # fmt: skip
+            number=job.attempt,
+            worker_id=job.worker_id,
+            started_ms=job.started_ms,
+            ended_ms=finished.finished_ms,
+            outcome="",
+            error_type=finished.error_type if has_failed else "",
+            error_message=finished.error_message if has_failed else "",
+        )
 
 
 def _span(
-    seed: str, job_id: int, part: str | int, name: str, kind: int, start_ms: int, end_ms: int,
-    attributes_by_key: dict[str, Any], message: str = "",
-) -> Span:  # fmt: skip
+    seed: str,
+    job_id: int,
+    part: str | int,
+    name: str,
+    kind: int,
+    start_ms: int,
+    end_ms: int,
+    attributes_by_key: dict[str, Any],
+    message: str = "",
+) -> Span:
     span: Span = {
         "traceId": trace_id(seed, job_id),
         "spanId": span_id(seed, job_id, part),

@@ -25,10 +25,14 @@ SEND_ROUTE_OPTIONS: dict[str, Any] = {
     "headers": (IDEMPOTENCY_KEY, KEY_TTL, FROM_JOB),
     "forward_timeout_s": 330.0,
     "problems": (
-        "unknown_job", "job_ended", "mailbox_closed", "mailbox_full",
-        "idempotency_mismatch", "spans_shards",
+        "unknown_job",
+        "job_ended",
+        "mailbox_closed",
+        "mailbox_full",
+        "idempotency_mismatch",
+        "spans_shards",
     ),
-}  # fmt: skip
+}
 
 
 @routes.add("POST", "/v1/jobs/{job_id}/messages", "Send a message to a job", **SEND_ROUTE_OPTIONS)

@@ -264,9 +264,12 @@ def _type_of(request: LabJobRequest) -> str:
 
 def _payload(request: LabJobRequest) -> Raw:
     parts = LabPayload(
-        _type_of(request), request.execution_time_ms, request.fail_rate, request.payload,
+        _type_of(request),
+        request.execution_time_ms,
+        request.fail_rate,
+        request.payload,
         request.name,
-    )  # fmt: skip
+    )
     return Raw(escape_text_refs(encode_json(parts)))
 
 

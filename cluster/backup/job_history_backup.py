@@ -263,9 +263,13 @@ class HistoryRestorer:
     def _write(self, index: int, gaps: Sequence[HistoryGap] = ()) -> None:
         batch = FinishedBatch.of(self._batches)
         self._store.write(
-            batch, index, durable=bool(index), complete_to=index, new_gaps=gaps,
+            batch,
+            index,
+            durable=bool(index),
+            complete_to=index,
+            new_gaps=gaps,
             also=[partial(step_journals.import_rows, rows=self._steps)],
-        )  # fmt: skip
+        )
         self._batches, self._steps, self._buffered_rows, self._step_bytes = [], [], 0, 0
 
     def close(self) -> None:

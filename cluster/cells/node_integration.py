@@ -317,10 +317,13 @@ class CellRuntime:
 
     async def _delete_in(self, cell: str, request: web.Request) -> web.Response | None:
         reply = await self.peers.call(
-            cell, self.urls_of(cell), ("DELETE", request.rel_url.raw_path),
-            key=request_api_key(request.headers), seconds=DELETION_SECONDS,
+            cell,
+            self.urls_of(cell),
+            ("DELETE", request.rel_url.raw_path),
+            key=request_api_key(request.headers),
+            seconds=DELETION_SECONDS,
             headers={ROUTED_TO: cell, **self.registry.expected(cell).header()},
-        )  # fmt: skip
+        )
         if reply.status < 300:
             return None
         return web.Response(status=reply.status, body=reply.body, content_type=PROBLEM_TYPE)
@@ -428,9 +431,12 @@ class CellRuntime:
         is_shard = shards is not None and (self.name if cell == HOME else cell) in shards.cells
         shard_key = shards.key if shards and is_shard else ""
         reply = await self.peers.call(
-            cell, self.urls_of(cell), ("POST", SETTINGS_PATH),
-            key=self._keyring.node_token() or "", headers=self.headers_for(cell),
-        )  # fmt: skip
+            cell,
+            self.urls_of(cell),
+            ("POST", SETTINGS_PATH),
+            key=self._keyring.node_token() or "",
+            headers=self.headers_for(cell),
+        )
         if reply.status != 200:
             raise ProblemError("conflict", reply.problem[1])
         other = decoders.decode_msgpack(reply.body, type=PausesAndSecrets)
@@ -446,10 +452,13 @@ class CellRuntime:
 
     async def _send_clusters(self, cell: str) -> CellResponse:
         return await self.peers.call(
-            cell, self.urls_of(cell), ("POST", "/v1/cells/clusters"),
-            key=self._keyring.node_token() or "", headers=self.headers_for(cell),
+            cell,
+            self.urls_of(cell),
+            ("POST", "/v1/cells/clusters"),
+            key=self._keyring.node_token() or "",
+            headers=self.headers_for(cell),
             body=msgspec.msgpack.encode(self.registry.known()),
-        )  # fmt: skip
+        )
 
     async def _exchange_clusters(self, cell: str) -> None:
         """Contact a cell that does not poll. It may follow an older or a newer `home`."""
@@ -493,10 +502,13 @@ class CellRuntime:
     async def _ask_home(self, request: SyncRequest) -> SyncResponse:
         request.differences = self.differences_of(self.name)
         reply = await self.peers.call(
-            HOME, self.urls_of(HOME), ("POST", "/v1/cells/sync"),
-            key=self._keyring.node_token() or "", body=msgspec.msgpack.encode(request),
+            HOME,
+            self.urls_of(HOME),
+            ("POST", "/v1/cells/sync"),
+            key=self._keyring.node_token() or "",
+            body=msgspec.msgpack.encode(request),
             headers=self.headers_for(HOME),
-        )  # fmt: skip
+        )
         if reply.status == 401:
             raise ProblemError(
                 "conflict",
@@ -635,14 +647,20 @@ class CellRuntime:
     def _add_metrics(self) -> None:
         metrics = self._node.metrics
         metrics.add_gauge(
-            "quorate_cell_ready", "1 if this node's cell serves requests and starts jobs", "name",
+            "quorate_cell_ready",
+            "1 if this node's cell serves requests and starts jobs",
+            "name",
             lambda: {self.name: float(self.is_ready)},
-        )  # fmt: skip
+        )
         metrics.add_gauge(
-            "quorate_cell_directory_age_seconds", "Time since a cell last copied the directory",
-            "name", self.ages_s,
-        )  # fmt: skip
+            "quorate_cell_directory_age_seconds",
+            "Time since a cell last copied the directory",
+            "name",
+            self.ages_s,
+        )
         metrics.add_gauge(
-            "quorate_cell_forwarded_requests", "Requests that this node has forwarded to a cell",
-            "name", lambda: dict(self._router.forwarded),
-        )  # fmt: skip
+            "quorate_cell_forwarded_requests",
+            "Requests that this node has forwarded to a cell",
+            "name",
+            lambda: dict(self._router.forwarded),
+        )

@@ -114,9 +114,13 @@ class PeerCellClient:
         for url in self.ranked_urls(cell, urls):
             try:
                 async with self._get_session().request(
-                    method, url + path, data=body, headers=all_headers, timeout=timeout,
+                    method,
+                    url + path,
+                    data=body,
+                    headers=all_headers,
+                    timeout=timeout,
                     allow_redirects=False,
-                ) as response:  # fmt: skip
+                ) as response:
                     if (response.content_length or 0) > RESPONSE_BYTES_MAX:
                         raise ValueError(
                             "the response to an internal request between cells is over the limit "

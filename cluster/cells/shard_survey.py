@@ -91,7 +91,17 @@ def _survey(node: NodeParts, new_map: ShardMap) -> Yielding[Survey]:
     needs = [*_pauses(node, shards, tasks), *_secrets(node, tasks)]
     alerts = [*_alerts(node, shards)]
     budgets = yield from _moving_budgets(node, shards)
-    return Survey(tasks, forbidden, limited, key_limits, work, needs, alerts, 0, budgets)
+    return Survey(
+        tasks=tasks,
+        forbidden=forbidden,
+        limited=limited,
+        key_limits=key_limits,
+        stored_work=work,
+        needs=needs,
+        alerts=alerts,
+        ticket=0,
+        moving_budgets=budgets,
+    )
 
 
 def _moving_budgets(node: NodeParts, shards: Shards) -> Yielding[list[str]]:
@@ -250,7 +260,12 @@ def _stored_work(
     stranded = yield from _stranded_jobs(node, shards)
     found = (
         StoredWorkView(
-            task, jobs[task], dead[task], kept_keys[task], stranded[task], kept_until.get(task)
+            task=task,
+            unfinished_jobs=jobs[task],
+            dead_letters=dead[task],
+            kept_keys=kept_keys[task],
+            stranded=stranded[task],
+            kept_until=kept_until.get(task),
         )
         for task in sorted({*tasks, *stranded})
     )

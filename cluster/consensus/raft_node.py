@@ -486,15 +486,15 @@ class Consensus:
         standing = {member.id: member.standing for member in self.members().members}
         return [
             PeerStatus(
-                peer,
-                mesh.epoch(peer) > 0,
-                mesh.meta(peer),
-                core.replicator.match_index(peer),
-                mesh.last_contact_ms(peer),
-                standing.get(peer, "voter"),
-                core.space.is_peer_full(peer),
-                explain_refusal(self._counters, peer),
-                mesh.may_be_too_old(peer),
+                id=peer,
+                connected=mesh.epoch(peer) > 0,
+                meta=mesh.meta(peer),
+                match_index=core.replicator.match_index(peer),
+                last_contact_ms=mesh.last_contact_ms(peer),
+                standing=standing.get(peer, "voter"),
+                disk_full=core.space.is_peer_full(peer),
+                refusal=explain_refusal(self._counters, peer),
+                may_be_too_old=mesh.may_be_too_old(peer),
             )
             for peer in core.member_tracker.others
         ]

@@ -142,19 +142,33 @@ class RaftCore(metaclass=AutoSlots):
         members = members or initial_members((config.node_id, *config.peers))
         self.member_tracker = MemberTracker(config.node_id, members, applied)
         journal.watch(self.member_tracker)
-        self.engine = RaftEngine(config, journal, self, applied, self.member_tracker, self.guards)
+        self.engine = RaftEngine(
+            config=config,
+            journal=journal,
+            hooks=self,
+            applied=applied,
+            member_tracker=self.member_tracker,
+            guards=self.guards,
+        )
         self.send_queue = SendQueue(network, journal, self.guards)
         self.proposals = Proposals(config, self.guards, counters)
-        self.applier = Applier(machine, self.engine, journal, self.proposals, counters, self.guards)
+        self.applier = Applier(
+            machine=machine,
+            engine=self.engine,
+            journal=journal,
+            proposals=self.proposals,
+            counters=counters,
+            guards=self.guards,
+        )
         dependencies = RaftDependencies(
-            config,
-            self.engine,
-            journal,
-            network,
-            self.send_queue,
-            self.guards,
-            counters,
-            self.member_tracker,
+            config=config,
+            engine=self.engine,
+            journal=journal,
+            network=network,
+            send_queue=self.send_queue,
+            guards=self.guards,
+            counters=counters,
+            member_tracker=self.member_tracker,
         )
         self.space = DiskSpace(dependencies)
         self.doubts = PeerRejections(dependencies)
@@ -173,15 +187,15 @@ class RaftCore(metaclass=AutoSlots):
         self.disk_watch = HungDiskDetector(dependencies, self.replicator)
         self.reads = LinearizableReads(dependencies, self.replicator)
         self.append_handler = AppendHandler(
-            self.engine,
-            journal,
-            self.send_queue,
-            self.election,
-            self.guards,
-            counters,
-            self.space,
-            self.member_tracker,
-            self.applier,
+            engine=self.engine,
+            journal=journal,
+            send_queue=self.send_queue,
+            election=self.election,
+            guards=self.guards,
+            counters=counters,
+            space=self.space,
+            member_tracker=self.member_tracker,
+            applier=self.applier,
         )
         self.membership = MembershipChanger(
             dependencies, self.proposals, self.replicator, self._may_change
@@ -193,9 +207,16 @@ class RaftCore(metaclass=AutoSlots):
         self.lease = self.regions.lease
         self.reads.lacks_lease = lambda: self.lease.is_missing
         self.events = EventRouter(
-            dependencies, self.election, self.replicator, self.reads, self.append_handler,
-            self.doubts, self.space, self.regions, self.fail,
-        )  # fmt: skip
+            dependencies=dependencies,
+            election=self.election,
+            replicator=self.replicator,
+            reads=self.reads,
+            append_handler=self.append_handler,
+            rejections=self.doubts,
+            space=self.space,
+            regions=self.regions,
+            fail=self.fail,
+        )
         self.events.handlers[HealthReport] = self.health.on_report
         self.member_tracker.on_change = self._members_changed
         self._members_changed()

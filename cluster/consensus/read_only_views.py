@@ -51,12 +51,14 @@ def health_of(consensus: Consensus) -> RaftHealth:
     if core is None:
         return RaftHealth()
     return RaftHealth(
-        core.counters.disk_full,
-        round(core.disk_watch.pending_write_s() * 1000),
-        core.config.disk_stall_ms,
-        receiver is not None and receiver.is_receiving,
-        core.counters.tls_days_left,
-        "" if consensus._snapshotter is None else consensus._snapshotter.lasting_error,
+        disk_is_full=core.counters.disk_full,
+        disk_silent_ms=round(core.disk_watch.pending_write_s() * 1000),
+        disk_stall_ms=core.config.disk_stall_ms,
+        snapshot_is_arriving=receiver is not None and receiver.is_receiving,
+        tls_days_left=core.counters.tls_days_left,
+        snapshot_error=""
+        if consensus._snapshotter is None
+        else consensus._snapshotter.lasting_error,
     )
 
 

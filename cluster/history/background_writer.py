@@ -402,7 +402,16 @@ class History(metaclass=AutoSlots):
         A shorter list means that there are no more, unless it `exceeds` `bytes_max`. Raises
         HistoryError when the file cannot be read.
         """
-        query = HistoryQuery(status, queue, name, tag, queues, notes, keys_and_dates, created_by)
+        query = HistoryQuery(
+            status=status,
+            queue=queue,
+            name=name,
+            tag=tag,
+            queues=queues,
+            notes=notes,
+            keys_and_dates=keys_and_dates,
+            created_by=created_by,
+        )
         end_id = ID_MAX if before_id is None else before_id
         # Read the buffer before the file, so that a row written in between is seen twice instead of
         # missed.
@@ -764,9 +773,14 @@ class History(metaclass=AutoSlots):
             batch = self._prepare(parts[0], replaying)
             steps = functools.partial(self.step_journals.write, job_ids=journals)
             self._writer_store.write(
-                batch, index_last, durable=durable, events=events, complete_to=complete_to,
-                new_gaps=missing.writing, also=(steps, self.worker_counts.write),
-            )  # fmt: skip
+                batch,
+                index_last,
+                durable=durable,
+                events=events,
+                complete_to=complete_to,
+                new_gaps=missing.writing,
+                also=(steps, self.worker_counts.write),
+            )
             self._on_committed(batch)
             self.worker_counts.on_committed()
             self._index_written = max(self._index_written, index_last)

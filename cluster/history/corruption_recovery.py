@@ -111,8 +111,12 @@ def _quarantine_chunk(db: sqlite3.Connection, path: Path, chunk_id: int) -> None
     log.error(
         "the job history %s: chunk %d is damaged and set aside as %s; the jobs that finished in "
         "log entries %d to %d are missing until they are fetched from a peer",
-        path, chunk_id, quarantine_path.name, first, last,
-    )  # fmt: skip
+        path,
+        chunk_id,
+        quarantine_path.name,
+        first,
+        last,
+    )
 
 
 class DamageLog:

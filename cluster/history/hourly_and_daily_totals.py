@@ -327,18 +327,24 @@ def _total(
     if retries is not None:
         busy_ms += retries.busy_ms
     total = JobTotals(
-        sum([rows.weights[each] for each in positions]), sum(weights), busy_ms,
-        sum(map(mul, waited_ms, weights)), max(durations_ms, default=0),
+        sum([rows.weights[each] for each in positions]),
+        sum(weights),
+        busy_ms,
+        sum(map(mul, waited_ms, weights)),
+        max(durations_ms, default=0),
         histogram_of([*chain.from_iterable(map(repeat, durations_ms, weights))]),
         *(_cost_of(rows, positions) if rows.has("paid") else ()),
-    )  # fmt: skip
+    )
     total.tries, total.due = retries, first_due_histogram(rows, positions)
     last_attempts = rows.column("attempt")
-    total.resumed = sum([
-        rows.weights[each]
-        for each in positions
-        if last_attempts[each] > 1 and last_attempts[each] > len(rows.column("attempts")[each]) + 1
-    ])  # fmt: skip
+    total.resumed = sum(
+        [
+            rows.weights[each]
+            for each in positions
+            if last_attempts[each] > 1
+            and last_attempts[each] > len(rows.column("attempts")[each]) + 1
+        ]
+    )
     for use in chain.from_iterable(uses.values()):
         total.cpu_us += use.cpu_us
         total.memory_bytes = max(total.memory_bytes, use.memory_bytes)
@@ -590,9 +596,15 @@ def sum_by_key(
         running = sums.get((queue, name, status))
         if running is None:
             sums[queue, name, status] = [
-                part.jobs, part.ran, part.busy_ms, part.waited_ms, part.longest_ms, spread,
-                part.resumed, part.corrected_ms,
-            ]  # fmt: skip
+                part.jobs,
+                part.ran,
+                part.busy_ms,
+                part.waited_ms,
+                part.longest_ms,
+                spread,
+                part.resumed,
+                part.corrected_ms,
+            ]
             continue
         running[0] += part.jobs
         running[1] += part.ran
@@ -623,12 +635,12 @@ def _total_of(
     # The count can be negative if this node has an undo but has not yet fetched the outcome that it
     # reverses.
     return JobTotals(
-        max(jobs, 0),
-        ran,
-        busy_ms,
-        waited_ms,
-        longest_ms,
-        _bytes_of(spread),
+        jobs=max(jobs, 0),
+        ran=ran,
+        busy_ms=busy_ms,
+        waited_ms=waited_ms,
+        longest_ms=longest_ms,
+        spread=_bytes_of(spread),
         resumed=resumed,
         corrected_ms=corrected_ms,
     )

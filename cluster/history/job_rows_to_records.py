@@ -351,15 +351,32 @@ def from_history_record(row: FinishedJob) -> Finished:
         attempts=[_attempt(past) for past in row.attempts] or None,
     )
     job = Job(
-        row.job_id, spec_row, row.payload, _STATES[row.status], row.created_ms, row.run_at_ms,
-        row.attempt, row.failures, row.worker_id, row.started_ms,
+        id=row.job_id,
+        spec_row=spec_row,
+        payload=row.payload,
+        state=_STATES[row.status],
+        created_ms=row.created_ms,
+        run_at_ms=row.run_at_ms,
+        attempt=row.attempt,
+        failures=row.failures,
+        worker_id=row.worker_id,
+        started_ms=row.started_ms,
         extra=None if extra == NO_EXTRA else extra,
-    )  # fmt: skip
+    )
     return Finished(
-        job, row.finished_ms, row.output, row.error_type, row.error_message, row.log,
-        decode_needs(row.needs), row.notes, job_cost(row), row.uses, bool(row.repeats),
-        row.output_types,
-    )  # fmt: skip
+        job=job,
+        finished_ms=row.finished_ms,
+        output=row.output,
+        error_type=row.error_type,
+        error_message=row.error_message,
+        log=row.log,
+        needs=decode_needs(row.needs),
+        notes=row.notes,
+        spent=job_cost(row),
+        uses=row.uses,
+        is_repeat=bool(row.repeats),
+        output_types=row.output_types,
+    )
 
 
 def job_cost(row: FinishedJob) -> Spent | None:
@@ -404,9 +421,15 @@ def decode_needs(needs: bytes) -> Needs | None:
 
 def _attempt(past: PastAttempt) -> Attempt:
     return Attempt(
-        past.attempt, past.worker_id, past.started_ms, past.ended_ms,
-        past.outcome, past.error_type, past.error_message, past.log,
-    )  # fmt: skip
+        number=past.attempt,
+        worker_id=past.worker_id,
+        started_ms=past.started_ms,
+        ended_ms=past.ended_ms,
+        outcome=past.outcome,
+        error_type=past.error_type,
+        error_message=past.error_message,
+        log=past.log,
+    )
 
 
 def size_bytes(finished: Sequence[Finished]) -> int:
@@ -459,10 +482,18 @@ def _have_rare_fields(finished: list[Finished]) -> bool:
     """Returns whether any job has a rarely used field. This check takes a quarter of the time of
     building those columns."""
     with_rare_fields = [
-        each for each in finished
-        if each.error_type or each.error_message or each.log or each.needs is not None
-        or each.notes or each.spent is not None or each.uses or each.is_repeat or each.output_types
-    ]  # fmt: skip
+        each
+        for each in finished
+        if each.error_type
+        or each.error_message
+        or each.log
+        or each.needs is not None
+        or each.notes
+        or each.spent is not None
+        or each.uses
+        or each.is_repeat
+        or each.output_types
+    ]
     return bool(with_rare_fields)
 
 
@@ -502,11 +533,17 @@ def _values_of_extras(extras: list[JobExtra]) -> ColumnValues:
 def _past_attempts(extra: JobExtra) -> tuple[PastAttempt, ...]:
     return tuple(
         PastAttempt(
-            each.number, each.worker_id, each.started_ms, each.ended_ms,
-            each.outcome, each.error_type, each.error_message, each.log,
+            attempt=each.number,
+            worker_id=each.worker_id,
+            started_ms=each.started_ms,
+            ended_ms=each.ended_ms,
+            outcome=each.outcome,
+            error_type=each.error_type,
+            error_message=each.error_message,
+            log=each.log,
         )
         for each in extra.attempts or ()
-    )  # fmt: skip
+    )
 
 
 # -- effects to rows -------------------------------------------------------------------------------

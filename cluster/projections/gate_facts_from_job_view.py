@@ -14,7 +14,16 @@ def gate_inputs_of(
         view.windows is not None and closed_until_ms(view.windows, now_ms or view.seen_ms) > 0
     )
     return GateInputs(
-        view.is_queue_paused, view.is_name_paused, view.is_offered,
-        view.is_queue_full, view.is_name_full, view.is_key_full, view.is_broken, view.is_room,
-        view.is_tenant_full, is_held_for_memory, view.waits_for_budget, is_closed,
-    )  # fmt: skip
+        is_queue_paused=view.is_queue_paused,
+        is_name_paused=view.is_name_paused,
+        is_offered=view.is_offered,
+        is_queue_full=view.is_queue_full,
+        is_name_full=view.is_name_full,
+        is_key_full=view.is_key_full,
+        is_broken=view.is_broken,
+        is_room=view.is_room,
+        is_tenant_full=view.is_tenant_full,
+        is_held_for_memory=is_held_for_memory,
+        waits_for_budget=view.waits_for_budget,
+        is_outside_window=is_closed,
+    )

@@ -172,8 +172,12 @@ class TimeSeries:
         if step != self._step:
             self._advance(state, step)
         self._totals = (
-            totals.submitted, totals.completed, totals.failed, totals.cancelled, totals.retries
-        )  # fmt: skip
+            totals.submitted,
+            totals.completed,
+            totals.failed,
+            totals.cancelled,
+            totals.retries,
+        )
         self._live_jobs = views.job_count(state)
 
     def _reset(self, state: State) -> None:

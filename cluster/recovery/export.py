@@ -66,12 +66,17 @@ def job_request(
         "expires_at": not job.attempt and time_text(extra.expires_at_ms),
         "depends_on": waits and not waits.in_order and [*map(str, waits.open)],
         "delay_max_seconds": to_seconds(creation.deferred_ms),
-        "logical_time": logical and _nonempty({
-            "nominal_at": time_text(logical.nominal_ms), "timezone": logical.timezone,
-            "interval_start": time_text(logical.start_ms), "schedule_id": logical.schedule_id,
-            "start_timezone": logical.start_timezone,
-        }),
-    }  # fmt: skip
+        "logical_time": logical
+        and _nonempty(
+            {
+                "nominal_at": time_text(logical.nominal_ms),
+                "timezone": logical.timezone,
+                "interval_start": time_text(logical.start_ms),
+                "schedule_id": logical.schedule_id,
+                "start_timezone": logical.start_timezone,
+            }
+        ),
+    }
     request |= {"unique_key": default_key, **_nonempty(optional)}
     if extra.unique_key:
         queue, tenant = item.origin.queue, sender_in(job.spec_row.spec.tags)
@@ -97,9 +102,13 @@ def workflow_request(
     key = without_private_scope("", sender_in(flow.plans[0].spec.tags), flow.key)
     plans = plans_with_rule(flow.plans, effective_rule(state, flow.plans))
     command = SubmitDatedWorkflow(
-        flow.name, plans, key or default_key, timeout_ms=flow.timeout_ms,
-        key_ttl_ms=flow.key_ttl_ms, logical=flow.logical,
-    )  # fmt: skip
+        flow.name,
+        plans,
+        key or default_key,
+        timeout_ms=flow.timeout_ms,
+        key_ttl_ms=flow.key_ttl_ms,
+        logical=flow.logical,
+    )
     return rebuild_request(command, decrypt)
 
 

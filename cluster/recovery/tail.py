@@ -247,7 +247,14 @@ class Tail:
             answer_id, queue = f"answer-{question.id}", question.queue
             now_ms = self.state.now_ms
             self.signals.append(
-                LostAnswer(answer_id, key_owner(queue), now_ms, command, question.job_id, queue)
+                LostAnswer(
+                    id=answer_id,
+                    owner=key_owner(queue),
+                    sent_ms=now_ms,
+                    answer=command,
+                    job_id=question.job_id,
+                    name=queue,
+                )
             )
 
     def _note_submission(self, command: Any, result: Submitted, first_id: int) -> None:

@@ -141,13 +141,13 @@ def _parse_exclusion(text: str) -> tuple[str, str]:
 def _forecast_view(result: ForecastResult, limit: int) -> wire.ForecastAnswer:
     pools = [wire.ForecastPool(name, *counts) for name, counts in sorted(result.pools.items())]
     return wire.ForecastAnswer(
-        time_field(result.at_ms),
-        time_field(round(result.at_ms + result.horizon_ms)),
-        [_queue_forecast(each) for each in result.queues[:limit]],
-        [_run_forecast(each) for each in result.runs[:limit]],
-        pools[:limit],
-        result.waiting,
-        _assumptions(result),
+        at=time_field(result.at_ms),
+        until=time_field(round(result.at_ms + result.horizon_ms)),
+        queues=[_queue_forecast(each) for each in result.queues[:limit]],
+        runs=[_run_forecast(each) for each in result.runs[:limit]],
+        pools=pools[:limit],
+        waiting=result.waiting,
+        assumed=_assumptions(result),
     )
 
 
@@ -165,12 +165,17 @@ def _queue_forecast(result: QueueResult) -> wire.QueueForecast:
     if is_known and (result.empty_ms is not None or jobs_left):
         caveats += result.sample_warnings
     return wire.QueueForecast(
-        without_tenant(result.queue), result.waiting,
-        _time(result.empty_ms) if is_known else None,
-        result.most, _time(result.most_ms), jobs_left,
-        round(result.growth, 1) if jobs_left and is_known else None,
-        result.held_by or None, result.more_slots if is_known else None, caveats,
-    )  # fmt: skip
+        queue=without_tenant(result.queue),
+        waiting_jobs=result.waiting,
+        empty_at=_time(result.empty_ms) if is_known else None,
+        most_jobs=result.most,
+        most_at=_time(result.most_ms),
+        jobs_at_end=jobs_left,
+        growth_per_hour=round(result.growth, 1) if jobs_left and is_known else None,
+        held_by=result.held_by or None,
+        more_slots=result.more_slots if is_known else None,
+        unsure=caveats,
+    )
 
 
 def _run_forecast(result: RunResult) -> wire.RunForecast:
@@ -180,12 +185,16 @@ def _run_forecast(result: RunResult) -> wire.RunForecast:
     elif is_known and (result.end_ms is not None or result.in_time is False):
         caveats += [*result.guesses, *result.sample_warnings]
     return wire.RunForecast(
-        result.what, without_tenant(result.name), _time(result.start_ms),
-        _time(result.end_ms) if is_known else None,
-        _time(result.due_ms),
-        result.in_time if is_known else None, result.more_slots if is_known else None, caveats,
-        _time(result.late_ms) if is_known else None,
-    )  # fmt: skip
+        kind=result.what,
+        name=without_tenant(result.name),
+        starts_at=_time(result.start_ms),
+        ends_at=_time(result.end_ms) if is_known else None,
+        due_at=_time(result.due_ms),
+        in_time=result.in_time if is_known else None,
+        more_slots=result.more_slots if is_known else None,
+        unsure=caveats,
+        ends_by=_time(result.late_ms) if is_known else None,
+    )
 
 
 def _time(at_ms: float | None) -> Time | None:

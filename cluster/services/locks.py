@@ -38,17 +38,26 @@ def _lock_view(row: Lock, owner: str = "") -> wire.LockView:
     holder = row.find(owner) or (row.holders[0] if row.holders else NO_HOLDER)
     holders = [
         wire.LockHolder(
-            each.owner, each.fence, time_field(each.since_ms), time_field(each.expires_ms),
+            each.owner,
+            each.fence,
+            time_field(each.since_ms),
+            time_field(each.expires_ms),
             each.places,
         )
         for each in row.holders
-    ]  # fmt: skip
+    ]
     return wire.LockView(
-        without_tenant(row.name), holder.owner, holder.fence, time_field(holder.since_ms),
-        time_field(holder.expires_ms),
-        holder.ttl_ms / 1000, [each.owner for each in row.queue], row.size, max(row.free, 0),
-        holders,
-    )  # fmt: skip
+        name=without_tenant(row.name),
+        owner=holder.owner,
+        fence=holder.fence,
+        since=time_field(holder.since_ms),
+        expires_at=time_field(holder.expires_ms),
+        ttl_seconds=holder.ttl_ms / 1000,
+        waiting=[each.owner for each in row.queue],
+        size=row.size,
+        free=max(row.free, 0),
+        holders=holders,
+    )
 
 
 def _stored_name(name: str) -> str:

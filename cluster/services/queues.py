@@ -66,16 +66,28 @@ def _queue_view(node: NodeParts, view: QueueActivity, due_ms: int | None) -> wir
     limit = views.limit(node.raft.state, LimitSubject("queue", view.name))
     oldest_wait_ms = max(node.clock.now_ms() - due_ms, 0) if due_ms is not None else None
     return wire.QueueView(
-        without_tenant(view.name), view.scheduled, view.ready, view.retrying, view.running,
+        without_tenant(view.name),
+        view.scheduled,
+        view.ready,
+        view.retrying,
+        view.running,
         oldest_wait_ms / 1000 if oldest_wait_ms is not None else None,
-        bool(setting.paused_ms), time_field(setting.paused_ms), setting.note or None,
-        setting.jobs_max or None, *limit_fields(limit), without_tenant(limit.fair_by) or None,
-        limit.weight or None, limit.aging_ms / 1000 or None, limit.by_deadline,
-        without_tenant(limit.sticky_by) or None, sleeping=view.sleeping,
+        bool(setting.paused_ms),
+        time_field(setting.paused_ms),
+        setting.note or None,
+        setting.jobs_max or None,
+        *limit_fields(limit),
+        without_tenant(limit.fair_by) or None,
+        limit.weight or None,
+        limit.aging_ms / 1000 or None,
+        limit.by_deadline,
+        without_tenant(limit.sticky_by) or None,
+        sleeping=view.sleeping,
         all_paused=ALL_QUEUES in node.raft.state.tables.controls.paused_queues,
-        windows=[*map(window_answer, setting.windows)] or None, timezone=setting.timezone or None,
+        windows=[*map(window_answer, setting.windows)] or None,
+        timezone=setting.timezone or None,
         opens_at=time_field(closed_until_ms(setting, node.clock.now_ms())),
-    )  # fmt: skip
+    )
 
 
 def limit_fields(limit: Limit) -> tuple[int | None, str | None, int | None]:

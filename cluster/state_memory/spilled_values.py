@@ -123,18 +123,18 @@ def _pack_letter(letter: DeadJob, shared: SpecRow) -> bytes:
         b"" if checkpoint is None else bytes(checkpoint.state),
     )
     head = _LetterHead(
-        letter.finished_ms,
-        letter.error_type,
-        str(letter.error_message),
-        _numbers_of(job),
-        None if extra is None else replace(extra_row(extra), attempts=None),
-        len(letter.log),
-        None if attempts is None else (len(attempts), text_length(attempts)),
-        None if job.spec_row is shared else job.spec_row.spec,
-        None
+        finished_ms=letter.finished_ms,
+        error_type=letter.error_type,
+        message=str(letter.error_message),
+        numbers=_numbers_of(job),
+        extra=None if extra is None else replace(extra_row(extra), attempts=None),
+        log_characters=len(letter.log),
+        attempts=None if attempts is None else (len(attempts), text_length(attempts)),
+        spec=None if job.spec_row is shared else job.spec_row.spec,
+        checkpoint=None
         if checkpoint is None
         else (checkpoint.attempt, checkpoint.owner, checkpoint.has_types),
-        [*map(len, parts)],
+        sizes=[*map(len, parts)],
     )
     encoded = msgpack.encode(head)
     size = _SIZES.size + len(encoded) + sum(head.sizes)

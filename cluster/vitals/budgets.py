@@ -225,7 +225,15 @@ class Budgets:
         peak = self.disk.need + self.disk.swing - SWING_DECAY_BYTES
         swing = min(max(peak - need, 0), JOURNAL_INTERVALS_AT_PEAK * self._snapshot_journal_bytes)
         return DiskUse(
-            used + free, free, journal, sum(snapshots), scratch, history, kept_log, reserve, swing
+            volume=used + free,
+            free=free,
+            journal=journal,
+            snapshots=sum(snapshots),
+            scratch=scratch,
+            history=history,
+            kept_log=kept_log,
+            reserve=reserve,
+            swing=swing,
         )
 
 

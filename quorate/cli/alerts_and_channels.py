@@ -101,10 +101,13 @@ def add(verbs: Subparsers) -> None:
         help="fire only after the condition has lasted this long (default: 0)",
     )
     option(
-        set_parser, "--quiet", scope="alert", type=seconds,
+        set_parser,
+        "--quiet",
+        scope="alert",
+        type=seconds,
         help="resolve the alert's incident after the condition has been absent this long "
         "(default: 5min)",
-    )  # fmt: skip
+    )
     option(
         set_parser,
         "--note",
@@ -125,15 +128,22 @@ def add_channels(verbs: Subparsers) -> None:
         parser.add_argument("name")
     set_parser.add_argument("kind", choices=get_args(Kind))
     option(
-        set_parser, "--url", scope="channel",
-        help=("the URL to send notifications to, secret://NAME, or - to read it from standard "
-        "input"),
-    )  # fmt: skip
+        set_parser,
+        "--url",
+        scope="channel",
+        help=(
+            "the URL to send notifications to, secret://NAME, or - to read it from standard input"
+        ),
+    )
     option(
-        set_parser, "--secret", scope="channel",
-        help=("the signing secret of a webhook, or the routing key of pagerduty; accepts "
-        "secret://NAME and - like --url"),
-    )  # fmt: skip
+        set_parser,
+        "--secret",
+        scope="channel",
+        help=(
+            "the signing secret of a webhook, or the routing key of pagerduty; accepts "
+            "secret://NAME and - like --url"
+        ),
+    )
     option(set_parser, "--from", scope="channel", help="for email: the sender's address")
     option(
         set_parser,
@@ -183,12 +193,22 @@ async def run_set(client: Client, args: Namespace) -> Printer:
     )
     quiet = QUIET_SECONDS if args.quiet is None else args.quiet
     view = await client.alerts.set(
-        args.name, args.watch, args.limit, queue=args.queue, task=args.task,
-        schedule=args.schedule, notify=args.notify or (), window=args.window,
-        lasting=getattr(args, "for") or 0, quiet=quiet, note=args.note or "", checkin=args.checkin,
-        escalate_to=args.escalate_to or (), escalate_after=args.escalate_after,
+        args.name,
+        args.watch,
+        args.limit,
+        queue=args.queue,
+        task=args.task,
+        schedule=args.schedule,
+        notify=args.notify or (),
+        window=args.window,
+        lasting=getattr(args, "for") or 0,
+        quiet=quiet,
+        note=args.note or "",
+        checkin=args.checkin,
+        escalate_to=args.escalate_to or (),
+        escalate_after=args.escalate_after,
         problem=args.problem,
-    )  # fmt: skip
+    )
     recipients = ", ".join(view.notify) or "nobody, because no --notify was given"
     if view.escalation is not None:
         recipients += f"; it escalates to {', '.join(view.escalation.notify)}"

@@ -13,9 +13,18 @@ lazy from ..wire.applications import AppView
 
 APP_COLUMNS = ("name", "current", "release", "pinned", "workers", "unfinished_jobs", "problems")
 VERSION_COLUMNS = (
-    "id", "release", "state", "workers", "running_jobs", "bound_runs", "completed", "failed",
-    "failure_rate", "crashes", "first_seen_at",
-)  # fmt: skip
+    "id",
+    "release",
+    "state",
+    "workers",
+    "running_jobs",
+    "bound_runs",
+    "completed",
+    "failed",
+    "failure_rate",
+    "crashes",
+    "first_seen_at",
+)
 
 
 def add(verbs: Subparsers) -> None:

@@ -46,10 +46,16 @@ def add(verbs: Subparsers) -> None:
     )
     option(on_parser, "--id", scope="events", help="the id of the rule (default: the task's name)")
     option(
-        on_parser, "--when", scope="events", action="append", metavar="FIELD=JSON",
-        help=("only events whose payload has this value, e.g. currency=EUR or /total=5; may be "
-        "repeated"),
-    )  # fmt: skip
+        on_parser,
+        "--when",
+        scope="events",
+        action="append",
+        metavar="FIELD=JSON",
+        help=(
+            "only events whose payload has this value, e.g. currency=EUR or /total=5; may be "
+            "repeated"
+        ),
+    )
     add_triggered_job_flags(on_parser, "events")
     option(
         on_parser,

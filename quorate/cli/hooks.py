@@ -47,14 +47,20 @@ def add(verbs: Subparsers) -> None:
         help="accept only webhook deliveries of this event type, e.g. push or invoice.*",
     )
     option(
-        set_parser, "--deduplicate-by", scope="hook", choices=("id", "body"),
+        set_parser,
+        "--deduplicate-by",
+        scope="hook",
+        choices=("id", "body"),
         help="recognise a repeated webhook delivery by its delivery id (default), or by its body "
         "alone",
-    )  # fmt: skip
+    )
     option(
-        set_parser, "--headers", scope="hook", action="store_true",
+        set_parser,
+        "--headers",
+        scope="hook",
+        action="store_true",
         help="pass the sender's documented headers to the task, as the argument `headers`",
-    )  # fmt: skip
+    )
     option(
         set_parser,
         "--encoding",
@@ -90,9 +96,16 @@ async def _set(client: Client, args: Namespace, secret: str) -> Printer:
         args, lambda: client.hooks.get(args.name), lambda stored: _dropped(stored, args)
     )
     view = await client.hooks.set(
-        args.name, args.sender, secret, job, args.old_secret,
-        args.event or [], args.deduplicate_by or "id", args.headers, args.encoding or "",
-    )  # fmt: skip
+        args.name,
+        args.sender,
+        secret,
+        job,
+        args.old_secret,
+        args.event or [],
+        args.deduplicate_by or "id",
+        args.headers,
+        args.encoding or "",
+    )
     address = f"{client.transport.nodes[0]}{view.path}"
     return text_printer(f"deliveries to {address} start task {args.task}", view)
 

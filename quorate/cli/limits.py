@@ -22,9 +22,18 @@ lazy from ..clients.resources.limits import LimitView
 
 DEFAULT_PROBE_SECONDS = 30  # A node shows this value for a breaker that has set none.
 COLUMNS = (
-    "key", "value", "concurrency", "rate", "burst", "weight", "running", "paused", "breaker",
-    "breaker_opened_at", "note",
-)  # fmt: skip
+    "key",
+    "value",
+    "concurrency",
+    "rate",
+    "burst",
+    "weight",
+    "running",
+    "paused",
+    "breaker",
+    "breaker_opened_at",
+    "note",
+)
 BUDGET_COLUMNS = ("budget", "spent", "left", "resets_at")
 
 

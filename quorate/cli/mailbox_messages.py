@@ -36,9 +36,14 @@ def add(verbs: Subparsers) -> None:
             help="the message's topic, by which the function selects the messages that it receives",
         )
         option(
-            parser, "--submit", scope=SCOPE, nargs="?", const="", metavar="JSON",
+            parser,
+            "--submit",
+            scope=SCOPE,
+            nargs="?",
+            const="",
+            metavar="JSON",
             help="if no job has the --unique-key, first submit one with this payload",
-        )  # fmt: skip
+        )
         option(
             parser,
             "--idempotency-key",

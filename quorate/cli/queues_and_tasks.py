@@ -30,9 +30,18 @@ COLUMNS = (
     "weight", "opens_at", "note",
 )  # fmt: skip
 TASK_COLUMNS = (
-    "name", "paused", "paused_at", "concurrency", "rate", "burst", "breaker", "breaker_opened_at",
-    "note", "default_queue", "options",
-)  # fmt: skip
+    "name",
+    "paused",
+    "paused_at",
+    "concurrency",
+    "rate",
+    "burst",
+    "breaker",
+    "breaker_opened_at",
+    "note",
+    "default_queue",
+    "options",
+)
 OVERRIDE_HELP = (
     "Each flag overrides the limit that the code declares, until you remove the override. With the "
     "value `unlimited`, --concurrency, --rate and --breaker lift that limit."

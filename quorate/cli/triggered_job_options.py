@@ -19,10 +19,13 @@ def add_triggered_job_flags(parser: ArgumentParser, scope: str) -> None:
         "`default`)",
     )
     option(
-        parser, "--key", scope=scope, metavar="FIELD",
+        parser,
+        "--key",
+        scope=scope,
+        metavar="FIELD",
         help="a field of the event or webhook body, e.g. customer; jobs with the same value "
         "run one after another, in order",
-    )  # fmt: skip
+    )
     parser.add_argument(
         "--metadata-from",
         action="append",
@@ -30,9 +33,14 @@ def add_triggered_job_flags(parser: ArgumentParser, scope: str) -> None:
         help="give each job metadata from a field of the body, e.g. user=customer; may be repeated",
     )
     option(
-        parser, "--job", scope=scope, type=parse_json_arg, default={}, metavar="JSON",
+        parser,
+        "--job",
+        scope=scope,
+        type=parse_json_arg,
+        default={},
+        metavar="JSON",
         help='further options of the started jobs, e.g. {"max_retries": 9}',
-    )  # fmt: skip
+    )
 
 
 def triggered_job_from_args(args: Namespace) -> StartedRequest:

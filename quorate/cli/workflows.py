@@ -15,9 +15,13 @@ lazy from ..clients.resources.workflows import RerunAnswer, StepView, WorkflowVi
 
 COLUMNS = ("id", "name", "status", "created_at", "finished_at", "steps", "failed_undos", "reason")
 MARKS = {
-    "waiting": "○", "running": "◐", "completed": "●", "failed": "✗", "cancelled": "-",
+    "waiting": "○",
+    "running": "◐",
+    "completed": "●",
+    "failed": "✗",
+    "cancelled": "-",
     "skipped": "·",
-}  # fmt: skip
+}
 
 
 def add(verbs: Subparsers) -> None:

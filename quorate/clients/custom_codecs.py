@@ -43,9 +43,16 @@ _encode = msgspec.json.Encoder().encode
 
 def _plain_datetime(value: datetime) -> datetime:
     return datetime(
-        value.year, value.month, value.day, value.hour, value.minute, value.second,
-        value.microsecond, value.tzinfo, fold=value.fold,
-    )  # fmt: skip
+        value.year,
+        value.month,
+        value.day,
+        value.hour,
+        value.minute,
+        value.second,
+        value.microsecond,
+        value.tzinfo,
+        fold=value.fold,
+    )
 
 
 # msgspec supports these types, but not their subclasses. The conversion uses the base type's

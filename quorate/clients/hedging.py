@@ -89,9 +89,15 @@ class HedgedTry(msgspec.Struct):
             self.silence_seconds = SHORT_SILENCE_SECONDS
         try:
             outcome = await self._transport._send_once(
-                self.node, self._method, self._path, body=self._body, query=self._query,
-                head=self._head, timeout=self._timeout, listener=self,
-            )  # fmt: skip
+                self.node,
+                self._method,
+                self._path,
+                body=self._body,
+                query=self._query,
+                head=self._head,
+                timeout=self._timeout,
+                listener=self,
+            )
         except AbandonedError:
             return await self._settle(None)
         except QuorateError as refusal:
@@ -171,9 +177,15 @@ class HedgedTry(msgspec.Struct):
         timeout = Timeout(max(self._seconds_left(), POLL_SECONDS), self._timeout.connect)
         try:
             copy.outcome = await self._transport._send_once(
-                copy.node, self._method, self._path, body=self._body, query=self._query,
-                head=self._head, timeout=timeout, pool=pool,
-            )  # fmt: skip
+                copy.node,
+                self._method,
+                self._path,
+                body=self._body,
+                query=self._query,
+                head=self._head,
+                timeout=timeout,
+                pool=pool,
+            )
         except QuorateError as refusal:
             copy.outcome = refusal
 

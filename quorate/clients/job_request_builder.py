@@ -339,8 +339,14 @@ DURATION_FIELDS = {"key_ttl": "unique_ttl_seconds"} | {
 }
 _TIMESTAMP_OPTIONS = ("run_at", "expires_at")
 _PASS_THROUGH_OPTIONS = (SubmitOptions.__annotations__.keys() & JobRequest.__struct_fields__) - {
-    *_TIMESTAMP_OPTIONS, "tags", "locks", "depends_on", "on_success", "on_failure", "retry",
-}  # fmt: skip
+    *_TIMESTAMP_OPTIONS,
+    "tags",
+    "locks",
+    "depends_on",
+    "on_success",
+    "on_failure",
+    "retry",
+}
 _HINTS = {
     "cache": " here: only jobs that your code submits are cached",
     "outbox": ": give it to submit or submit_many of a task or an application",

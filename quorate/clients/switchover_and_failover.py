@@ -196,7 +196,10 @@ async def fail_over(
     body = {"to": region, "force": force} | ({"dry_run": True} if dry_run else {})
     async with single_node_client(client, url) as node_client:
         response: View = await node_client.transport.json(
-            "POST", "/v1/cluster/failover", body,
-            replayable=False, answer_seconds=FAILOVER_SECONDS + 3 * lease_seconds,
-        )  # fmt: skip
+            "POST",
+            "/v1/cluster/failover",
+            body,
+            replayable=False,
+            answer_seconds=FAILOVER_SECONDS + 3 * lease_seconds,
+        )
     return response

@@ -70,10 +70,19 @@ class InProcessWorker:
             int(os.environ.get(name) or 0) for name in ("QUORATE_FAILURES", "QUORATE_MAX_RETRIES")
         )
         return wire.Run(
-            module, name, int(job.id or 0), job.attempt, job.queue, failures, retries, "", 0.0,
-            (job.payload or "").encode(), (job.last_checkpoint or "").encode(),
+            module=module,
+            name=name,
+            job_number=int(job.id or 0),
+            attempt=job.attempt,
+            queue=job.queue,
+            failures=failures,
+            max_retries=retries,
+            worker_id="",
+            left_seconds=0.0,
+            payload=(job.payload or "").encode(),
+            checkpoint=(job.last_checkpoint or "").encode(),
             public_id=job.public_id,
-        )  # fmt: skip
+        )
 
     def _handle(self, message: Any) -> None:
         if isinstance(message, wire.LogLine | wire.TimeoutStack):

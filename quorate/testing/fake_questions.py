@@ -18,9 +18,14 @@ def views(runs: Iterable[Run]) -> Iterator[QuestionView]:
     for run in runs:
         for number, question in run.questions.items():
             yield QuestionView(
-                f"{run.assignment.job_id}-{number}", question.text, question.note, question.schema,
-                to=question.to, job_id=str(run.assignment.job_id), queue=run.assignment.queue,
-            )  # fmt: skip
+                f"{run.assignment.job_id}-{number}",
+                question.text,
+                question.note,
+                question.schema,
+                to=question.to,
+                job_id=str(run.assignment.job_id),
+                queue=run.assignment.queue,
+            )
 
 
 def respond(

@@ -75,7 +75,14 @@ class SingleNode(Node):
     def make_raft(  # type: ignore[override]
         self, config: ConsensusConfig, clock: Clock, own_http: str, support: LevelSupport
     ) -> RaftState:
-        return RaftState(config, clock, own_http, self.log_type, support, self.start_level)
+        return RaftState(
+            config=config,
+            clock=clock,
+            own_http=own_http,
+            make_consensus=self.log_type,
+            support=support,
+            level=self.start_level,
+        )
 
     def _memory_limit(self) -> MemoryLimit:
         """Ignores the machine's memory, on which a test's result must not depend."""

@@ -21,8 +21,7 @@ Each resource type has one module, named like its routes:
 * Constraints across fields are declared as `RULES = Rules(not_both("at", "delay"))`.
   `cross_field_rules` derives the check and the schema. The server checks a body when it decodes it.
 * In `cluster/api`, write `from quorate.wire import locks as wire` and `answer=wire.LockView`. Build
-  responses with positional arguments if there may be thousands, and timestamps with
-  `cluster.services.base.times.time_field`.
+  responses with named fields, and timestamps with `cluster.services.base.times.time_field`.
 * In `quorate/clients/resources`, pass `LockRequest(owner=owner)` as the body to `_request`.
   Defaults are not sent, because an older server rejects unknown fields. That is guaranteed only for
   `None`, `UNSET`, `False`, "" and empty lists, so give a new field one of these defaults. If

@@ -35,19 +35,24 @@ Receivers = Annotated[list[Address], Meta(min_length=1, max_length=50)]
 Url = Annotated[
     str,
     Meta(
-        min_length=1, max_length=2_000,
-        description=("The destination. For email, the server: smtp://user:password@host:587 or "
-        "smtps://. For pagerduty, needed only for another region."),
+        min_length=1,
+        max_length=2_000,
+        description=(
+            "The destination. For email, the server: smtp://user:password@host:587 or "
+            "smtps://. For pagerduty, needed only for another region."
+        ),
     ),
-]  # fmt: skip
+]
 Secret = Annotated[
     str,
     Meta(
-        min_length=1, max_length=2_000,
-        description=("For webhook, the signing key (standardwebhooks.com). For pagerduty, "
-        "the routing key."),
+        min_length=1,
+        max_length=2_000,
+        description=(
+            "For webhook, the signing key (standardwebhooks.com). For pagerduty, the routing key."
+        ),
     ),
-]  # fmt: skip
+]
 
 
 def _check_kind_fields(request: Any) -> RuleViolation | None:

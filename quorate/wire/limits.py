@@ -22,10 +22,12 @@ UnlimitedFields = Annotated[
 Concurrency = Annotated[
     int,
     Meta(
-        ge=0, le=COUNT_MAX, extra_json_schema={"exclusiveMinimum": 0},
+        ge=0,
+        le=COUNT_MAX,
+        extra_json_schema={"exclusiveMinimum": 0},
         description="The most jobs that run at once across all workers; null: no limit.",
     ),
-]  # fmt: skip
+]
 Adaptive = Annotated[
     bool,
     Meta(
@@ -51,28 +53,35 @@ RateText = Annotated[
 Burst = Annotated[
     int,
     Meta(
-        ge=1, le=COUNT_MAX,
-        description=("Extra jobs that may start at once after an idle period, on top of `rate`. "
-        "If omitted, the rate is never exceeded in any period."),
+        ge=1,
+        le=COUNT_MAX,
+        description=(
+            "Extra jobs that may start at once after an idle period, on top of `rate`. "
+            "If omitted, the rate is never exceeded in any period."
+        ),
     ),
-]  # fmt: skip
+]
 
 Weight = Annotated[
     int,
     Meta(
-        ge=1, le=1_000,
+        ge=1,
+        le=1_000,
         description="The value's share of a queue that is shared by this key. Default: 1.",
     ),
-]  # fmt: skip
+]
 
 BreakerCount = Annotated[
     int,
     Meta(
-        ge=1, le=1_000,
-        description=("Opens the breaker after this many consecutive failures that indicate an "
-        "outage. Jobs then wait, except for one probe at a time; null: never."),
+        ge=1,
+        le=1_000,
+        description=(
+            "Opens the breaker after this many consecutive failures that indicate an "
+            "outage. Jobs then wait, except for one probe at a time; null: never."
+        ),
     ),
-]  # fmt: skip
+]
 ProbeSeconds = Annotated[
     float, Meta(ge=1, le=86_400, description="The time between probes of an open breaker.")
 ]

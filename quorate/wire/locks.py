@@ -12,10 +12,11 @@ PLACES_MAX = 1_000  # The largest size of a semaphore.
 Owner = Annotated[
     str,
     Meta(
-        min_length=1, max_length=200,
+        min_length=1,
+        max_length=200,
         description="A unique name for the caller. Use the same one for repeated requests.",
     ),
-]  # fmt: skip
+]
 Ttl = Annotated[
     float,
     Meta(

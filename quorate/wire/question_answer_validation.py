@@ -46,10 +46,18 @@ FORMATS: dict[str, tuple[Any, str]] = {
     "uuid": (UUID, "a UUID"),
     "decimal": (Decimal, "a decimal number as text"),
 }
-SILENT = frozenset((
-    "title", "description", "default", "examples", "deprecated", "discriminator", "$defs",
-    "uniqueItems",
-))  # fmt: skip
+SILENT = frozenset(
+    (
+        "title",
+        "description",
+        "default",
+        "examples",
+        "deprecated",
+        "discriminator",
+        "$defs",
+        "uniqueItems",
+    )
+)
 
 
 class SchemaViolation(NamedTuple):

@@ -37,13 +37,27 @@ ParameterKind = Literal[
 ]
 Length = Annotated[int, Meta(ge=0, le=1_000_000)]
 _TYPES: dict[str, tuple[type, ...]] = {
-    "string": (str,), "date": (str,), "time": (str,), "integer": (int,), "number": (int, float),
-    "boolean": (bool,), "list": (list,), "object": (dict,), "any": (object,),
-}  # fmt: skip
+    "string": (str,),
+    "date": (str,),
+    "time": (str,),
+    "integer": (int,),
+    "number": (int, float),
+    "boolean": (bool,),
+    "list": (list,),
+    "object": (dict,),
+    "any": (object,),
+}
 _EXAMPLES: dict[str, Any] = {
-    "string": "x", "date": "2030-01-01", "time": "2030-01-01T00:00:00Z", "integer": 1,
-    "number": 1, "boolean": True, "list": [], "object": {}, "any": "x",
-}  # fmt: skip
+    "string": "x",
+    "date": "2030-01-01",
+    "time": "2030-01-01T00:00:00Z",
+    "integer": 1,
+    "number": 1,
+    "boolean": True,
+    "list": [],
+    "object": {},
+    "any": "x",
+}
 
 
 class Unfit(Exception):

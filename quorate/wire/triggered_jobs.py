@@ -21,10 +21,12 @@ from .workflows import Pointer
 EventName = Annotated[
     str,
     Meta(
-        min_length=1, max_length=200, pattern=r"^[^*]*\*?$",
+        min_length=1,
+        max_length=200,
+        pattern=r"^[^*]*\*?$",
         description="An event name, or a prefix followed by *, such as payment:*",
     ),
-]  # fmt: skip
+]
 KEYLESS: Schema = {
     "properties": {"on_conflict": {"const": "in_order"}, "delay_max_seconds": NULL},
 }

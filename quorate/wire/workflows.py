@@ -49,10 +49,12 @@ STEP_ID_RULE = "Its name in this workflow: letters, digits and _ . -"
 StepId = Annotated[
     str,
     Meta(
-        min_length=1, max_length=64,
-        extra_json_schema={"pattern": STEP_ID}, description=STEP_ID_RULE,
+        min_length=1,
+        max_length=64,
+        extra_json_schema={"pattern": STEP_ID},
+        description=STEP_ID_RULE,
     ),
-]  # fmt: skip
+]
 Positive = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 # Larger integers lose precision in some JSON decoders.
 Whole = Annotated[int, Meta(ge=-(1 << 53), le=1 << 53)]
@@ -236,11 +238,26 @@ class StepRequest(_WorkflowJob, forbid_unknown_fields=True, gc=False, kw_only=Tr
     RULES = FieldRules(
         FieldRule(_wait_step_violation, lambda kind: NO_JOB),
         excludes_others(
-            "wait_for", "id", "after", "join", "queue", "priority", "keys", "handles_failure",
-            message="a step with `wait_for` runs nothing: leave this out", usual=BUILT_IN_OPTIONS,
+            "wait_for",
+            "id",
+            "after",
+            "join",
+            "queue",
+            "priority",
+            "keys",
+            "handles_failure",
+            message="a step with `wait_for` runs nothing: leave this out",
+            usual=BUILT_IN_OPTIONS,
         ),
         excludes_others(
-            "workflow", "id", "after", "join", "payload", "priority", "keys", "handles_failure",
+            "workflow",
+            "id",
+            "after",
+            "join",
+            "payload",
+            "priority",
+            "keys",
+            "handles_failure",
             message="a nested workflow has no such field: "
             "give this to the steps inside of `workflow`",
             usual=BUILT_IN_OPTIONS,
@@ -251,7 +268,7 @@ class StepRequest(_WorkflowJob, forbid_unknown_fields=True, gc=False, kw_only=Tr
         FieldRule(_teardown_violation, lambda kind: _TEARDOWN, "teardown_of"),
         FieldRule(_handler_violation, lambda kind: _HANDLER),
         FieldRule(_workflow_handler_violation, lambda kind: _WORKFLOW_HANDLER),
-    )  # fmt: skip
+    )
 
     id: StepId
     after: tuple[StepId | AfterRequest, ...] = ()

@@ -205,10 +205,17 @@ class JobFeed:
         if self._link is not None:
             self._link[1].cancel()
         parts = LinkParts(
-            [*self._transport.nodes], self._identity, self._receiver, self._reports,
-            self._listener.on_drain, lambda: None, self._watchdog, self._transport.credentials,
-            UsageMeter(), follow_members=self._transport._follow_members,
-        )  # fmt: skip
+            nodes=[*self._transport.nodes],
+            identity=self._identity,
+            runner=self._receiver,
+            reports=self._reports,
+            on_drain=self._listener.on_drain,
+            on_registered=lambda: None,
+            watchdog=self._watchdog,
+            credentials=self._transport.credentials,
+            usage=UsageMeter(),
+            follow_members=self._transport._follow_members,
+        )
         link = WebSocketLink(parts, [*CAPABILITIES, frames.BROKER])
         self._link = link, self._loop.create_task(link.run())
         self._link[1].add_done_callback(self._on_link_ended)

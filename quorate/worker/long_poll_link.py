@@ -210,10 +210,13 @@ class PollLink:
             if identity.worker_id != previous_id or self._leaving:
                 return  # Another loop has registered already, or no registration is needed.
             body = WorkerRequest(
-                name=identity.name, slots=identity.slots, queues=identity.queues,
-                tasks=identity.tasks, labels=identity.labels,
+                name=identity.name,
+                slots=identity.slots,
+                queues=identity.queues,
+                tasks=identity.tasks,
+                labels=identity.labels,
                 speaks=[*REFERENCES, ALL_REPORTS, TYPES, WAKING, RESIZE, PROGRESS_TIMEOUTS],
-            )  # fmt: skip
+            )
             if previous_id is not None and (held := self._held_attempts()):
                 body = replace(body, lost_as=previous_id, running=held)
             while True:

@@ -178,9 +178,14 @@ class ChunkPoster:
                     return
                 number, texts, step, restarts = group or (buffer.next_to_send, [], b"", False)
                 request = PiecesRequest(
-                    [*map(Raw, texts)], number, buffer.oldest, Raw(step) if step else UNSET,
-                    restarts, group is None, key[1],
-                )  # fmt: skip
+                    pieces=[*map(Raw, texts)],
+                    number=number,
+                    oldest=buffer.oldest,
+                    step=Raw(step) if step else UNSET,
+                    restarts=restarts,
+                    is_last=group is None,
+                    attempt=key[1],
+                )
                 try:
                     answer = await self._put(key[0], request)
                 except Unavailable:
@@ -196,7 +201,13 @@ class ChunkPoster:
             if buffer.is_over:  # A new leader needs to know where the attempt has ended.
                 with suppress(QuorateError):
                     end_marker = PiecesRequest(
-                        [], buffer.end, buffer.end, UNSET, False, True, key[1]
+                        pieces=[],
+                        number=buffer.end,
+                        oldest=buffer.end,
+                        step=UNSET,
+                        restarts=False,
+                        is_last=True,
+                        attempt=key[1],
                     )
                     await self._put(key[0], end_marker)
         finally:

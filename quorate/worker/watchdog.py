@@ -99,8 +99,10 @@ class Watchdog:
         """Tells the watchdog the worker's id, and the nodes to send heartbeats to, the best
         first."""
         message: dict[str, Any] = {
-            "worker_id": worker_id, "nodes": list(nodes), "ttl_seconds": ttl_seconds
-        }  # fmt: skip
+            "worker_id": worker_id,
+            "nodes": list(nodes),
+            "ttl_seconds": ttl_seconds,
+        }
         if any(self.tls_files.values()):
             message["tls"] = self.tls_files
         if key is not None:

@@ -224,10 +224,15 @@ class WebSocketLink:
         held = parts.runner.held_attempts() + list(parts.reports.held)
         self._registered_labels = current_labels(identity.labels)
         offer = from_worker.Offer(
-            slots=identity.slots, name=identity.name, queues=identity.queues, tasks=identity.tasks,
-            labels=self._registered_labels, worker_id=identity.worker_id,
-            running=msgspec.Raw(frames.encode([*dict.fromkeys(held)])), speaks=self._capabilities,
-        )  # fmt: skip
+            slots=identity.slots,
+            name=identity.name,
+            queues=identity.queues,
+            tasks=identity.tasks,
+            labels=self._registered_labels,
+            worker_id=identity.worker_id,
+            running=msgspec.Raw(frames.encode([*dict.fromkeys(held)])),
+            speaks=self._capabilities,
+        )
         sent_at = asyncio.get_running_loop().time()
         await socket.send_bytes(frames.encode(from_worker.Register(offer)))
         async with asyncio.timeout(REGISTER_SECONDS):

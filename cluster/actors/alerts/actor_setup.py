@@ -29,7 +29,14 @@ def build_sender(
     mail_seconds: float = MAIL_SECONDS,
 ) -> NotificationSender:
     rules = None if settings.alerts_to is None else AddressRules.parse(settings.alerts_to)
-    return NotificationSender(raft, clock, Encryption.of(settings), data_keys, rules, mail_seconds)
+    return NotificationSender(
+        raft=raft,
+        clock=clock,
+        encryption=Encryption.of(settings),
+        data_keys=data_keys,
+        rules=rules,
+        mail_seconds=mail_seconds,
+    )
 
 
 def build_alert_actors(
@@ -54,8 +61,23 @@ def build_alert_actors(
     sender = build_sender(settings, raft, clock, proposer.sealer.data_keys)
     return [
         AlertEvaluator(
-            raft, proposer, clock, ready, outcomes, history, find_problems, overdue, clear_since_ms
+            raft=raft,
+            proposer=proposer,
+            clock=clock,
+            ready=ready,
+            outcomes=outcomes,
+            history=history,
+            find_problems=find_problems,
+            overdue=overdue,
+            clear_since_ms=clear_since_ms,
         ),
         QuestionNotifier(raft, proposer, clock),
-        Notifier(raft, proposer, registry, polls, sender, settings.dashboard_url),
+        Notifier(
+            raft=raft,
+            proposer=proposer,
+            registry=registry,
+            polls=polls,
+            sender=sender,
+            dashboard_url=settings.dashboard_url,
+        ),
     ]

@@ -119,9 +119,13 @@ class NotificationSender:
         request = build_channel_request(resolved_channel, notification, self._clock.now_ms())
         try:
             response = await self._outgoing_for(channel).send(
-                "POST", request.url, data=request.body, headers=request.headers,
-                seconds=HTTP_TIMEOUT_S, bytes_max=RESPONSE_BYTES_MAX,
-            )  # fmt: skip
+                "POST",
+                request.url,
+                data=request.body,
+                headers=request.headers,
+                seconds=HTTP_TIMEOUT_S,
+                bytes_max=RESPONSE_BYTES_MAX,
+            )
         except AddressNotAllowed as error:
             raise NotDeliveredError(f"{error} (see the node setting alerts_to)") from None
         except NotAllowed as error:
@@ -158,7 +162,12 @@ class NotificationSender:
             notification.id,
         )
         delivery = Delivery(
-            server, channel.sender, channel.receivers, mail, self._rules_for(channel), delivered_to
+            server=server,
+            sender=channel.sender,
+            receivers=channel.receivers,
+            mail=mail,
+            rules=self._rules_for(channel),
+            taken=delivered_to,
         )
         try:
             async with asyncio.timeout(self._mail_seconds):

@@ -131,6 +131,11 @@ def question_message(
     if data_keys.is_on:
         text, note, secret = map(data_keys.decrypt_text, (text, note, secret))
     return QuestionMessage(
-        f"msg_{row.asked_ms}_{job_id}", text, note, f"{cluster}/answer/{row.id}-{secret}",
-        row.id, row.due_ms, row.notifications > 1,
-    )  # fmt: skip
+        id=f"msg_{row.asked_ms}_{job_id}",
+        question=text,
+        note=note,
+        link=f"{cluster}/answer/{row.id}-{secret}",
+        question_id=row.id,
+        due_ms=row.due_ms,
+        is_reminder=row.notifications > 1,
+    )

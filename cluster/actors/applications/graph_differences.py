@@ -46,9 +46,13 @@ def step_code(
     edges = sorted((plans[edge.step].id, edge.at_least, str(edge.when)) for edge in plan.after)
     setups = plan.teardown_of and sorted(plans[index].id for index in plan.teardown_of)
     conditions = (
-        [edge[1:] for edge in edges if edge[1:] != (0, "None")], plan.join, setups,
-        plan.is_group, plan.is_whole, plan.wait is None,
-    )  # fmt: skip
+        [edge[1:] for edge in edges if edge[1:] != (0, "None")],
+        plan.join,
+        setups,
+        plan.is_group,
+        plan.is_whole,
+        plan.wait is None,
+    )
     payload = ""
     if is_fixed:
         texts = (b"null".join(plan.texts) if plan.has_job else b"", plan.items)

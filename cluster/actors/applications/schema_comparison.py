@@ -30,13 +30,22 @@ Schema = dict[str, Any]
 STEPS_MAX = 10_000
 ENCODING = "contentEncoding"  # `bytes` travel as Base64 text.
 UNIONS = ("anyOf", "oneOf")
-COMMENTS = frozenset({
-    "$defs", "title", "description", "default", "examples", "deprecated", "discriminator",
-})  # fmt: skip
-STRUCTURE = frozenset({
-    "type", "properties", "required", "additionalProperties", "propertyNames", "items",
-    "prefixItems", CLASS_KEYWORD, ALIASES_KEYWORD,
-})  # fmt: skip
+COMMENTS = frozenset(
+    {"$defs", "title", "description", "default", "examples", "deprecated", "discriminator"}
+)
+STRUCTURE = frozenset(
+    {
+        "type",
+        "properties",
+        "required",
+        "additionalProperties",
+        "propertyNames",
+        "items",
+        "prefixItems",
+        CLASS_KEYWORD,
+        ALIASES_KEYWORD,
+    }
+)
 # How a new bound must compare with the old one.
 BOUNDS = {
     **dict.fromkeys(("minLength", "minItems", "minProperties"), operator.le),

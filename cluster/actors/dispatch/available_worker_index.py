@@ -397,9 +397,14 @@ class DispatchPools(WorkerSets):
         return session
 
     def choose_recipients(
-        self, queue: str, name: str, count: int, jobs_max: int, recipients_max: int,
+        self,
+        queue: str,
+        name: str,
+        count: int,
+        jobs_max: int,
+        recipients_max: int,
         is_preemptible: bool | None = None,
-    ) -> list[Recipient]:  # fmt: skip
+    ) -> list[Recipient]:
         """Divide `count` new jobs without requirements among the best workers, with one share for
         each. Their credit is not changed. While the choice depends on the job, return none."""
         if self.rests and self._may_be_probe((queue, name)):

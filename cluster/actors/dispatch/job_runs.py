@@ -119,9 +119,13 @@ class Turn:
     alternate, so each queue gets its part of the share in one turn."""
 
     def __init__(
-        self, index: OrderIndex, headroom: Headroom, orders: list[Order], viewpoint: Viewpoint,
+        self,
+        index: OrderIndex,
+        headroom: Headroom,
+        orders: list[Order],
+        viewpoint: Viewpoint,
         share: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._index = index
         self._headroom = headroom
         self._orders = orders

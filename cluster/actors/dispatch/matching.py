@@ -354,9 +354,12 @@ class Matcher:
         return workers if wants is None else pools.preferred(pools.suitable(wants, workers), wants)
 
     def _place(
-        self, found: Found, orders: list[Order], viewpoint: Viewpoint,
+        self,
+        found: Found,
+        orders: list[Order],
+        viewpoint: Viewpoint,
         offered: tuple[Line, ...] = (),
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Start this job, or a job that comes before it on its worker or at a limit. The lines
         `offered` have the turn at a limit, and their workers have been asked."""
         asked: set[Session] = set()
@@ -399,9 +402,13 @@ class Matcher:
     # -- whose turn at a limit -------------------------------------------------------------------
 
     def _place_contested(
-        self, session: Session, found: Found, orders: list[Order], viewpoint: Viewpoint,
+        self,
+        session: Session,
+        found: Found,
+        orders: list[Order],
+        viewpoint: Viewpoint,
         offered: tuple[Line, ...],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Start at most one job, because the turn at a limit moves on with each start."""
         self._budget -= CHOICE_COST
         limits = self._limits.contested(found)
@@ -541,9 +548,14 @@ class Matcher:
         return min(max(share, self._job_counts.get(session, 0) // 2), session.credit)
 
     def _fill(
-        self, session: Session, found: Found, orders: list[Order], viewpoint: Viewpoint, share: int,
+        self,
+        session: Session,
+        found: Found,
+        orders: list[Order],
+        viewpoint: Viewpoint,
+        share: int,
         equals: Workers = 0,
-    ) -> bool:  # fmt: skip
+    ) -> bool:
         """Give the worker up to `share` jobs: this one, and the next ones that would choose the
         same worker. Some of the workers `equals` may get as many. Return whether the job starts."""
         first_line, wants = found[1], found[1].wants

@@ -148,11 +148,18 @@ class HistoryRecorder:
         """Record schedule events. Launches are skipped, because the jobs themselves record them."""
         events = [
             ScheduleEventRecord(
-                index << SEQ_BITS | position, schedule_id, event.at_ms, event.kind,
-                event.nominal_ms, event.last_ms, event.count, event.reason, event.job_id,
+                seq=index << SEQ_BITS | position,
+                schedule_id=schedule_id,
+                at_ms=event.at_ms,
+                kind=event.kind,
+                nominal_ms=event.nominal_ms,
+                last_ms=event.last_ms,
+                count=event.count,
+                reason=event.reason,
+                job_id=event.job_id,
             )
             for position, (schedule_id, event) in enumerate(reported)
             if event.kind not in LAUNCH_KINDS
-        ]  # fmt: skip
+        ]
         if events:
             self._history.add_schedule_events(index, events)

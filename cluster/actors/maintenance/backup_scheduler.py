@@ -76,9 +76,14 @@ class BackupPolicy:
     @classmethod
     def of(cls, settings: Settings, folder: Path) -> Self:
         return cls(
-            folder, settings.backup_every_seconds, settings.backup_keep, settings.backup_history,
-            settings.backup_log, settings.backup_store, settings.backup_store_seconds,
-        )  # fmt: skip
+            folder=folder,
+            every_s=settings.backup_every_seconds,
+            keep=settings.backup_keep,
+            with_history=settings.backup_history,
+            keeps_log=settings.backup_log,
+            store=settings.backup_store,
+            store_every_s=settings.backup_store_seconds,
+        )
 
 
 class BackupScheduler(Actor):

@@ -111,8 +111,11 @@ class Replanner(Actor):
         if scanned:
             log.warning(
                 "recomputed the next run of %d of %d schedules with %s (before: %s)",
-                self._replanned, scanned, basis.text, stored_basis or "unknown",
-            )  # fmt: skip
+                self._replanned,
+                scanned,
+                basis.text,
+                stored_basis or "unknown",
+            )
         self._replanned = 0
 
     # -- after time was set back -----------------------------------------------------------------
@@ -237,4 +240,11 @@ def _replan_command(
 ) -> ReplanSchedule:
     fire_ms = next_occurrence.fire_ms if next_occurrence is not None else 0
     nominal_ms = next_occurrence.nominal_ms if next_occurrence is not None else 0
-    return ReplanSchedule(row.id, row.version, row.next_fire_ms, fire_ms, nominal_ms, reason)
+    return ReplanSchedule(
+        schedule_id=row.id,
+        version=row.version,
+        expected_fire_ms=row.next_fire_ms,
+        next_fire_ms=fire_ms,
+        next_nominal_ms=nominal_ms,
+        reason=reason,
+    )

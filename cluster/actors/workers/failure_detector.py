@@ -420,10 +420,12 @@ class FailureDetector(Actor):
             )
         timeout_s = job.spec_row.spec.timeout_ms / 1000
         return AttemptError(
-            job.id, job.attempt, "timeout",
+            job.id,
+            job.attempt,
+            "timeout",
             f"the worker reported no result within timeout_seconds={timeout_s:g} plus a "
             f"grace period of {OVERDUE_GRACE_MS} ms",
-        )  # fmt: skip
+        )
 
 
 class LivenessTimers:

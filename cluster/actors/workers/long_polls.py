@@ -288,9 +288,13 @@ class PollingWorkers:
             await self._registry.release(worker_id, ids, numbers)
 
     async def _wait(
-        self, session: Session, sink: PollSink, maximum: int, wait_s: float,
+        self,
+        session: Session,
+        sink: PollSink,
+        maximum: int,
+        wait_s: float,
         is_gone: Callable[[], bool],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Wait for jobs in short intervals, so that a long poll keeps the worker alive."""
         loop = asyncio.get_running_loop()
         until = loop.time() + wait_s
@@ -352,9 +356,13 @@ class PollingWorkers:
             await self._registry.release(worker_id, [i for i, _ in ended], [a for _, a in ended])
 
     async def _take_back_missing(
-        self, worker_id: int, sink: PollSink, held: dict[int, int], claimed: set[tuple[int, int]],
+        self,
+        worker_id: int,
+        sink: PollSink,
+        held: dict[int, int],
+        claimed: set[tuple[int, int]],
         now_ms: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Take back the attempts that the worker does not list. An attempt fails if the worker may
         have run it, unless the worker was told to cancel it."""
         sink.listed = (sink.listed | claimed) & held.items()

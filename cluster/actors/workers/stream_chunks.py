@@ -175,7 +175,14 @@ class BufferedStream:
             part.texts += texts
             self.size += sum(map(len, texts)) + CHUNK_BYTES * len(texts)
         else:
-            part = StreamSegment(item.attempt, number, step, texts, item.restarts, interrupted)
+            part = StreamSegment(
+                attempt=item.attempt,
+                first=number,
+                step=step,
+                texts=texts,
+                restarts=item.restarts,
+                interrupted=interrupted,
+            )
             self._parts.append(part)
             self.size += part.size
         self.last = part.last

@@ -91,9 +91,12 @@ async def hear_text(call: ApiRequest[None, Query]) -> None:
 
 
 @routes.add(
-    "GET", f"{PING_PATH}/{{ending}}", "Report the start or end of a run",
-    path_parameters={**PATH_PARAMETERS, "ending": Ending}, **SIGNAL_ROUTE_OPTIONS,
-)  # fmt: skip
+    "GET",
+    f"{PING_PATH}/{{ending}}",
+    "Report the start or end of a run",
+    path_parameters={**PATH_PARAMETERS, "ending": Ending},
+    **SIGNAL_ROUTE_OPTIONS,
+)
 async def hear_ending(call: ApiRequest[None, PingQuery]) -> None:
     """Records the start or the end of a run. For example, `backup.sh; curl -fsS .../$?` reports the
     exit code."""
@@ -107,9 +110,13 @@ async def hear_ending(call: ApiRequest[None, PingQuery]) -> None:
 
 
 @routes.add(
-    "POST", f"{PING_PATH}/{{ending}}", "Report the start or end of a run, with a message",
-    path_parameters={**PATH_PARAMETERS, "ending": Ending}, decodes=False, **SIGNAL_ROUTE_OPTIONS,
-)  # fmt: skip
+    "POST",
+    f"{PING_PATH}/{{ending}}",
+    "Report the start or end of a run, with a message",
+    path_parameters={**PATH_PARAMETERS, "ending": Ending},
+    decodes=False,
+    **SIGNAL_ROUTE_OPTIONS,
+)
 async def hear_ending_text(call: ApiRequest[None, Query]) -> None:
     """The end of the body is stored as the check-in's message."""
     await service.record_ping(

@@ -37,18 +37,28 @@ class ContractsQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 
 
 @routes.add(
-    "GET", f"{APP_PATH}/contracts", "Show the JSON Schemas of the tasks' payloads and results",
-    need=READ_QUEUE, cells=Cells.NAMED, problems=("conflict",),
-)  # fmt: skip
+    "GET",
+    f"{APP_PATH}/contracts",
+    "Show the JSON Schemas of the tasks' payloads and results",
+    need=READ_QUEUE,
+    cells=Cells.NAMED,
+    problems=("conflict",),
+)
 async def get_contracts(call: ApiRequest[None, ContractsQuery]) -> wire.ContractsView:
     """A key that is limited to some queues gets only the tasks of those queues."""
     return await service.get_contracts(call.node, call.path("name"), call.query.version)
 
 
 @routes.add(
-    "POST", f"{APP_PATH}/versions", "Announce a version of an application", need=WORK,
-    cells=Cells.NAMED, path_parameters=OWN_NAME, problems=REFUSALS, large=True,
-)  # fmt: skip
+    "POST",
+    f"{APP_PATH}/versions",
+    "Announce a version of an application",
+    need=WORK,
+    cells=Cells.NAMED,
+    path_parameters=OWN_NAME,
+    problems=REFUSALS,
+    large=True,
+)
 async def announce_version(call: ApiRequest[wire.AnnounceRequest, Query]) -> wire.Announced:
     """A worker sends this before it registers, and then registers with the label `quorate.version`.
     Until the first deploy, the newest version with a worker is current.
@@ -57,9 +67,14 @@ async def announce_version(call: ApiRequest[wire.AnnounceRequest, Query]) -> wir
 
 
 @routes.add(
-    "POST", f"{APP_PATH}/plan", "Show what deploying a version would do", need=READ_TENANT,
-    path_parameters=OWN_NAME, problems=REFUSALS, large=True,
-)  # fmt: skip
+    "POST",
+    f"{APP_PATH}/plan",
+    "Show what deploying a version would do",
+    need=READ_TENANT,
+    path_parameters=OWN_NAME,
+    problems=REFUSALS,
+    large=True,
+)
 async def plan_version(call: ApiRequest[wire.VersionRequest, Query]) -> wire.DeployPlanView:
     """Nothing is changed. `quorate apps plan` also checks the arguments of the jobs in `lanes`, and
     replays durable functions."""
@@ -67,9 +82,14 @@ async def plan_version(call: ApiRequest[wire.VersionRequest, Query]) -> wire.Dep
 
 
 @routes.add(
-    "POST", f"{APP_PATH}/deploy", "Make a release current, or admit it as a canary",
-    need=OPERATE_TENANT, path_parameters=OWN_NAME, problems=REFUSALS, large=True,
-)  # fmt: skip
+    "POST",
+    f"{APP_PATH}/deploy",
+    "Make a release current, or admit it as a canary",
+    need=OPERATE_TENANT,
+    path_parameters=OWN_NAME,
+    problems=REFUSALS,
+    large=True,
+)
 async def deploy_release(call: ApiRequest[wire.DeployRequest, Query]) -> wire.AppView:
     """From the first deploy on, workers no longer change the application's definitions. Deploying
     an earlier release retires the later ones. This request does not check stored work:
@@ -94,9 +114,12 @@ async def promote_release(call: ApiRequest[wire.PromoteRequest, Query]) -> wire.
 
 
 @routes.add(
-    "POST", f"{APP_PATH}/retire", "Limit a release to the work that the current one cannot run",
-    need=OPERATE_TENANT, problems=("conflict", "in_use"),
-)  # fmt: skip
+    "POST",
+    f"{APP_PATH}/retire",
+    "Limit a release to the work that the current one cannot run",
+    need=OPERATE_TENANT,
+    problems=("conflict", "in_use"),
+)
 async def retire_release(call: ApiRequest[wire.RetireRequest, Query]) -> wire.AppView:
     """`releases` in the response says when the release's workers can stop. Repeating the request
     changes nothing."""
@@ -116,16 +139,24 @@ async def pin_version(call: ApiRequest[wire.PinRequest, Query]) -> wire.AppView:
 
 
 @routes.add(
-    "DELETE", f"{APP_PATH}/pin", "Let the current version follow the workers again",
-    need=OPERATE_TENANT, problems=("conflict",), answer=wire.AppView, status=200,
-)  # fmt: skip
+    "DELETE",
+    f"{APP_PATH}/pin",
+    "Let the current version follow the workers again",
+    need=OPERATE_TENANT,
+    problems=("conflict",),
+    answer=wire.AppView,
+    status=200,
+)
 async def unpin_version(call: ApiRequest[None, Query]) -> wire.AppView:
     return await service.unpin_version(call.node, call.path("name"))
 
 
 @routes.add(
-    "DELETE", APP_PATH, "Forget an application; its definitions stay, without an owner",
-    need=OPERATE_TENANT, problems=("conflict",),
-)  # fmt: skip
+    "DELETE",
+    APP_PATH,
+    "Forget an application; its definitions stay, without an owner",
+    need=OPERATE_TENANT,
+    problems=("conflict",),
+)
 async def delete_app(call: ApiRequest[None, Query]) -> None:
     await service.delete_app(call.node, call.path("name"))

@@ -51,13 +51,25 @@ from quorate.wire import decoders
 # Every command that turns access control on or changes a key or a sign-on, and the tables that a
 # keyring reads.
 COMMANDS = (
-    api_keys.OpenAccess, api_keys.AddKey, api_keys.RotateKey, api_keys.RevokeKey,
-    DropTenant, cells.JoinCells, cells.CopyDirectory, SetSignOn,
-)  # fmt: skip
+    api_keys.OpenAccess,
+    api_keys.AddKey,
+    api_keys.RotateKey,
+    api_keys.RevokeKey,
+    DropTenant,
+    cells.JoinCells,
+    cells.CopyDirectory,
+    SetSignOn,
+)
 TABLES: tuple[Any, ...] = (
-    api_keys.Openings, api_keys.Keys, RevokedKeys, cells.Identities, cells.Cells, cells.Placements,
-    SignOns, TenantRecords,
-)  # fmt: skip
+    api_keys.Openings,
+    api_keys.Keys,
+    RevokedKeys,
+    cells.Identities,
+    cells.Cells,
+    cells.Placements,
+    SignOns,
+    TenantRecords,
+)
 TAGS = frozenset(each.__struct_config__.tag for each in (*COMMANDS, Signed))
 INLINE_BYTES_MAX = 256 << 10  # A longer part of the log is searched in a thread.
 ASK_SECONDS = 2.0
@@ -66,8 +78,13 @@ ANSWERS_KEPT_SECONDS = 1.0  # Requests without a key must not multiply the traff
 STATUS_PATHS = ("/v1/cluster", "/metrics")
 # The routes that show why no cluster forms. `quorate debug bundle` collects them.
 DIAGNOSTIC_PATHS = (
-    *STATUS_PATHS, "/v1/debug", "/v1/cluster/members", "/v1/cluster/clock", "/v1/stats", "/readyz",
-)  # fmt: skip
+    *STATUS_PATHS,
+    "/v1/debug",
+    "/v1/cluster/members",
+    "/v1/cluster/clock",
+    "/v1/stats",
+    "/readyz",
+)
 
 
 class _Tagged(msgspec.Struct, array_like=True):

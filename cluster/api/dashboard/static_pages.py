@@ -43,9 +43,13 @@ async def get_page(call: ApiRequest[None, Query]) -> web.Response:
 
 
 @routes.add(
-    "GET", "/answer/{link}", "Serve the page on which a person answers a job's question", need=OPEN,
-    response_media_type="text/html", local=True,
-)  # fmt: skip
+    "GET",
+    "/answer/{link}",
+    "Serve the page on which a person answers a job's question",
+    need=OPEN,
+    response_media_type="text/html",
+    local=True,
+)
 async def get_answer_page(call: ApiRequest[None, Query]) -> web.Response:
     """The page loads the question itself. Opening the page changes nothing."""
     return file_response(call.request, ANSWER_PAGE, SECURITY_HEADERS)

@@ -45,9 +45,11 @@ async def get_linked(call: ApiRequest[None, ReadQuery]) -> wire.QuestionView:
 
 
 @routes.add(
-    "POST", summary="Answer a question by its link",
-    problems=("unknown_question", "answered", "question_over", "validation"), **LINK,
-)  # fmt: skip
+    "POST",
+    summary="Answer a question by its link",
+    problems=("unknown_question", "answered", "question_over", "validation"),
+    **LINK,
+)
 async def answer_linked(call: ApiRequest[wire.AnswerRequest, Query]) -> wire.QuestionView:
     """The link needs no API key and accepts only one answer."""
     return await service.answer_linked(call.node, call.path("link"), call.body)

@@ -66,10 +66,16 @@ def _count_refusal(request: web.Request, problem: ProblemError) -> None:
 
 
 @routes.add(
-    "POST", summary="Receive a signed webhook delivery", need=OPEN, decodes=False,
-    answer=HookDelivery, decompresses=True, on_refusal=_count_refusal,
-    problems=("unknown_hook", "unauthorized", "payload_too_large", "validation"), **ITEM_ROUTE,
-)  # fmt: skip
+    "POST",
+    summary="Receive a signed webhook delivery",
+    need=OPEN,
+    decodes=False,
+    answer=HookDelivery,
+    decompresses=True,
+    on_refusal=_count_refusal,
+    problems=("unknown_hook", "unauthorized", "payload_too_large", "validation"),
+    **ITEM_ROUTE,
+)
 async def deliver(call: ApiRequest[None, Query]) -> web.Response:
     """Starts a job, unless this delivery did so before. If that job has failed for good, it runs
     again. The body may be compressed with gzip or deflate. Slack's commands and interactions get an

@@ -49,8 +49,9 @@ class MalformedRequestLog:
             log.warning(
                 "a request from %s was refused: %.100s; others like it are only counted, in "
                 "quorate_http_malformed",
-                sender, summary,
-            )  # fmt: skip
+                sender,
+                summary,
+            )
 
 
 class FastPath(Protocol):

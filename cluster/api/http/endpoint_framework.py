@@ -300,7 +300,15 @@ class Routes:
                 idempotency_problems = ("idempotency_mismatch", "already_applied")
                 options["problems"] = (*options.get("problems", ()), *idempotency_problems)
             self._endpoints.append(
-                Endpoint(method, path, handler, summary, self._tag, need, **options)
+                Endpoint(
+                    method=method,
+                    path=path,
+                    handler=handler,
+                    summary=summary,
+                    tag=self._tag,
+                    need=need,
+                    **options,
+                )
             )
             return handler
 

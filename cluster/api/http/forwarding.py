@@ -64,9 +64,20 @@ FORWARDED_BY = "X-Forwarded-By"
 
 # RFC 9110, 7.6.1: meant for one connection, not for the request.
 HOP_BY_HOP = frozenset(
-    ("connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer",
-     "transfer-encoding", "upgrade", "host", "origin", "expect")
-)  # fmt: skip
+    (
+        "connection",
+        "keep-alive",
+        "proxy-authenticate",
+        "proxy-authorization",
+        "te",
+        "trailer",
+        "transfer-encoding",
+        "upgrade",
+        "host",
+        "origin",
+        "expect",
+    )
+)
 
 # No connection was made, so the body is unread and the leader has seen nothing.
 NEVER_SENT = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)

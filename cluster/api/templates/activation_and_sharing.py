@@ -12,10 +12,13 @@ routes = Routes("templates", PATH_PARAMETERS, cells=Cells.EACH)
 
 
 @routes.add(
-    "POST", f"{TEMPLATE_PATH}/activate", "Activate another version of a template",
-    need=OPERATE_TENANT, forward_timeout_s=60.0,
+    "POST",
+    f"{TEMPLATE_PATH}/activate",
+    "Activate another version of a template",
+    need=OPERATE_TENANT,
+    forward_timeout_s=60.0,
     problems=("version_mismatch", "quota_exceeded", "unconfirmed", "confirmation_required"),
-)  # fmt: skip
+)
 async def activate(call: ApiRequest[wire.ActivateRequest, Query]) -> wire.ActivatedTemplate:
     """The version is validated again first, and is not activated if it has become invalid. A tenant
     that uses a shared template can only migrate its own jobs to the active version. If the replay

@@ -52,17 +52,23 @@ async def get_template(call: ApiRequest[None, VersionQuery]) -> wire.TemplateVie
 
 
 @routes.add(
-    "GET", f"{TEMPLATE_PATH}/history", "Show a template's versions and when each was activated",
+    "GET",
+    f"{TEMPLATE_PATH}/history",
+    "Show a template's versions and when each was activated",
     need=READ_TENANT,
-)  # fmt: skip
+)
 async def get_template_history(call: ApiRequest[None, ReadQuery]) -> wire.TemplateHistory:
     return service.get_template_history(call.node, call.path("name"))
 
 
 @routes.add(
-    "PUT", TEMPLATE_PATH, "Store a template version and activate it", need=DEFINE_TENANT,
-    problems=("version_mismatch",), path_parameters={"name": PrintableLabel},
-)  # fmt: skip
+    "PUT",
+    TEMPLATE_PATH,
+    "Store a template version and activate it",
+    need=DEFINE_TENANT,
+    problems=("version_mismatch",),
+    path_parameters={"name": PrintableLabel},
+)
 async def put_template(call: ApiRequest[wire.TemplateRequest, Query]) -> wire.TemplateView:
     """A draft is not activated. Content that is already stored keeps its version number."""
     return await service.put_template(call.node, call.path("name"), call.body, call.raw)
@@ -98,9 +104,12 @@ async def delete_template(call: ApiRequest[None, DeleteQuery]) -> None:
 
 
 @routes.add(
-    "POST", f"{TEMPLATE_PATH}/preview", "Preview a template with parameter values",
-    need=READ_TENANT, cells=Cells.NAMED,
-)  # fmt: skip
+    "POST",
+    f"{TEMPLATE_PATH}/preview",
+    "Preview a template with parameter values",
+    need=READ_TENANT,
+    cells=Cells.NAMED,
+)
 async def preview_template(call: ApiRequest[wire.FillRequest, Query]) -> wire.FilledAnswer:
     """The request is validated as it would be when submitted."""
     return await service.preview_template(call.node, call.path("name"), call.body, call.raw)

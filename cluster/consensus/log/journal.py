@@ -553,6 +553,7 @@ class LogSpiller:
             logger.warning(
                 "Old Raft log entries cannot be moved to disk and stay in memory, because %s "
                 "cannot be written: %s. Check that disk",
-                self._scratch.folder, error,
-            )  # fmt: skip
+                self._scratch.folder,
+                error,
+            )
         self._not_before = now() + RETRY_AFTER_S

@@ -79,9 +79,13 @@ def read_data_folder(root: Path) -> FolderLog:
     base = archive.segments[0].base_index if archive.segments else recovered.base_index
     usable = {each.index: each for each in (*archive.snapshots, *snapshots) if each.index >= base}
     return FolderLog(
-        identity.cluster, identity.cluster_id, archive.segments, recovered,
-        [usable[index] for index in sorted(usable)], base == FIRST_INDEX,
-    )  # fmt: skip
+        cluster=identity.cluster,
+        cluster_id=identity.cluster_id,
+        archived_segments=archive.segments,
+        journal=recovered,
+        snapshots=[usable[index] for index in sorted(usable)],
+        is_complete=base == FIRST_INDEX,
+    )
 
 
 def _contiguous_archive(journal: RecoveredLog, archive: ArchiveContents) -> ArchiveContents:

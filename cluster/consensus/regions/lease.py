@@ -106,8 +106,10 @@ class StandbyLease(RaftComponent):
         a restarted node how long to wait."""
         engine = self._engine
         if not period_ms or (peer, term, period_ms) != (
-            engine.leader(), engine.term, self.period_ms,
-        ):  # fmt: skip
+            engine.leader(),
+            engine.term,
+            self.period_ms,
+        ):
             return False
         self._granted_at = now()
         return True

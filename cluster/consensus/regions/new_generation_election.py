@@ -84,7 +84,14 @@ class FailoverElection(RaftComponent):
         tail = tail or {journal.last_term: journal.last_index}
         term_starts = tuple((index, entry_term) for entry_term, index in tail.items())
         founding = FailoverRecord(
-            term, founders, commit, journal.last_index, term_starts, order.at_ms, order.by, rank
+            term=term,
+            founders=founders,
+            committed=commit,
+            cut=journal.last_index,
+            tail=term_starts,
+            at_ms=order.at_ms,
+            by=order.by,
+            rank=rank,
         )
         self._proposed = after_failover(current, founding)
         self._engine.vote_in(term, node_id)
@@ -125,7 +132,9 @@ class FailoverElection(RaftComponent):
             logger.warning(
                 "a failover is founding generation %d of the cluster after log entry %d, with the "
                 "voters %s",
-                founding.generation, founding.cut, ", ".join(founding.founders),
-            )  # fmt: skip
+                founding.generation,
+                founding.cut,
+                ", ".join(founding.founders),
+            )
             engine.append(config_entry(proposed))
             engine.deadline = 0.0  # Campaign at once.

@@ -167,11 +167,19 @@ class RegionCoordinator(RaftComponent):
         """Return this node's own reply to a survey."""
         engine, journal, lease = self._engine, self._journal, self.lease
         return MemberStatusReply(
-            survey, grants, engine.term, self._member_tracker.current.generation, journal.last_term,
-            journal.last_index, engine.commit_index, int(lease.silent_s() * 1000),
-            lease.wait_s() > 0, self.leadership_blocker, self.layout.successor,
-            lease.has_heard_leader,
-        )  # fmt: skip
+            survey=survey,
+            grants=grants,
+            own_term=engine.term,
+            generation=self._member_tracker.current.generation,
+            last_term=journal.last_term,
+            last_index=journal.last_index,
+            commit_index=engine.commit_index,
+            silent_ms=int(lease.silent_s() * 1000),
+            must_wait=lease.wait_s() > 0,
+            obstacle=self.leadership_blocker,
+            successor=self.layout.successor,
+            has_heard_leader=lease.has_heard_leader,
+        )
 
     def _on_survey(self, peer: str, message: MemberStatusRequest) -> None:
         grants = self.lease.grant(peer, message.own_term, message.lease_ms)

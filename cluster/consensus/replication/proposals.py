@@ -77,7 +77,17 @@ class Proposals:
     def track_configuration(self, index: int, term: int, callback: ProposalCallback) -> None:
         """Track a configuration entry that the leader appended directly."""
         self._configuration_count += 1
-        self._in_log.append(RaftProposal(b"", callback, now(), 0, index, term, is_own=True))
+        self._in_log.append(
+            RaftProposal(
+                entry=b"",
+                callback=callback,
+                started=now(),
+                size=0,
+                index=index,
+                term=term,
+                is_own=True,
+            )
+        )
 
     def entered(self, proposal: RaftProposal, index: int, term: int) -> None:
         proposal.index, proposal.term = index, term

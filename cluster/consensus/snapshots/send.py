@@ -110,5 +110,10 @@ class SnapshotSender:
 
     def _chunk(self, term: int, sequence: SequenceCounter, offset: int) -> SnapshotChunk:
         return SnapshotChunk(
-            term, sequence.next_seq(), self.index, self._index_term, self._size, offset
+            term=term,
+            seq=sequence.next_seq(),
+            index=self.index,
+            index_term=self._index_term,
+            size=self._size,
+            offset=offset,
         )

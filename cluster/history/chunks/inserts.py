@@ -76,9 +76,12 @@ class ChunkInserter:
         schedules = chunk.column("schedule_id")
         if any(schedules):
             runs = zip(
-                chunk.ids, schedules, chunk.column("nominal_ms"), chunk.column("finished_ms"),
+                chunk.ids,
+                schedules,
+                chunk.column("nominal_ms"),
+                chunk.column("finished_ms"),
                 strict=True,
-            )  # fmt: skip
+            )
             schedule_runs.write(self._db, [run for run in runs if run[1]], ())
 
     def insert_merged(self, values: ColumnValues, format_code: int, blob: bytes) -> None:

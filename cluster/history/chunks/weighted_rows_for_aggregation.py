@@ -15,8 +15,13 @@ from cluster.machine.effects import UNDONE_ERROR_TYPE
 
 GROUPING_FIELDS = ("status", "queue", "name", "tags")
 AGGREGATED_FIELDS = (
-    *GROUPING_FIELDS, "finished_ms", "run_at_ms", "started_ms", "error_type", "attempt",
-)  # fmt: skip
+    *GROUPING_FIELDS,
+    "finished_ms",
+    "run_at_ms",
+    "started_ms",
+    "error_type",
+    "attempt",
+)
 RARE_FIELDS = ("attempts", "paid", "uses", "repeats")  # chunks with these fields are not collapsed
 
 OutcomeKeys = Sequence[tuple[int, int]]

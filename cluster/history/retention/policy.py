@@ -42,12 +42,12 @@ class Retention:
     @classmethod
     def of(cls, settings: Settings, budgets: Budgets, is_needed: Callable[[str], bool]) -> Self:
         return cls(
-            round(settings.history_retention_days * DAY_MS),
-            tuple(map(parse_rule, settings.history_retention_rules)),
-            budgets,
-            drops_for_space(settings),
-            is_needed,
-            settings.history_when_full == "drop",
+            default_ms=round(settings.history_retention_days * DAY_MS),
+            rules=tuple(map(parse_rule, settings.history_retention_rules)),
+            budgets=budgets,
+            drops_for_space=drops_for_space(settings),
+            is_needed=is_needed,
+            overrides_forever=settings.history_when_full == "drop",
         )
 
     @property

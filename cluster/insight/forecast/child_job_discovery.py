@@ -202,9 +202,14 @@ def _add_chunk(trace: RunTrace, chunk: Chunk, cutoff_ms: int) -> None:
             if origin is not None:
                 dues, ends = due[low:high], ended[low:high]
                 child_stats = ChildJobStats(
-                    high - low, min(dues), max(dues), min(ends), max(ends),
-                    sum(ends) - sum(started[low:high]), sum(ends) - sum(dues),
-                )  # fmt: skip
+                    jobs=high - low,
+                    first_due_ms=min(dues),
+                    last_due_ms=max(dues),
+                    first_end_ms=min(ends),
+                    last_end_ms=max(ends),
+                    busy_ms=sum(ends) - sum(started[low:high]),
+                    open_ms=sum(ends) - sum(dues),
+                )
                 trace.children.setdefault(origin, ChildJobStats()).add(child_stats)
 
 

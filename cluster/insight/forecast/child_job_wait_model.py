@@ -247,10 +247,14 @@ class ChildWaitModel:
         )
 
     def _add_stages(
-        self, run: TrackedRun, pattern: RunPattern, head: Sequence[int],
-        existing_parts: Mapping[ChildKey, list[int]] = {}, submitted: Mapping[ChildKey, int] = {},
+        self,
+        run: TrackedRun,
+        pattern: RunPattern,
+        head: Sequence[int],
+        existing_parts: Mapping[ChildKey, list[int]] = {},
+        submitted: Mapping[ChildKey, int] = {},
         idle_ms: float = 0.0,
-    ) -> tuple[int, ...]:  # fmt: skip
+    ) -> tuple[int, ...]:
         """Adds to the forecast the child jobs that a schedule's run has yet to submit, going by its
         last run. Returns the indexes of the tracked groups of jobs (parts) that the run waits
         for."""
@@ -457,7 +461,12 @@ def run_pattern_of(
             after = tuple(range(predecessor_count)[-PREDECESSORS_MAX:])
             stages.append(
                 Stage(
-                    source, lane, child_stats, traced.created_count(source), after, max(gap_ms, 0)
+                    source=source,
+                    lane=lane,
+                    children=child_stats,
+                    made=traced.created_count(source),
+                    after=after,
+                    gap_ms=max(gap_ms, 0),
                 )
             )
     last_ms = stages[-1].children.last_end_ms if stages else trace.end_ms
@@ -467,7 +476,14 @@ def run_pattern_of(
     if stages and _ends_with(trace, last_ms):
         unlinked &= traced.descendant_lanes
     tail_ms = trace.end_ms - last_ms
-    return RunPattern(stages, trace.start_ms, tail_ms, is_wait_certain, not_awaited, bool(unlinked))
+    return RunPattern(
+        stages=stages,
+        start_ms=trace.start_ms,
+        tail_ms=tail_ms,
+        is_wait_certain=is_wait_certain,
+        not_awaited=not_awaited,
+        has_unlinked_children=bool(unlinked),
+    )
 
 
 def _ends_with(trace: RunTrace, end_ms: int) -> bool:

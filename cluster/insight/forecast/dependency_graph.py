@@ -197,7 +197,14 @@ class DependencyGraph:
     def _track_run(self, row: ScheduleRow, part: int, at_ms: float, next_ms: float | None) -> None:
         due_ms = at_ms + row.total_timeout_ms if row.total_timeout_ms else next_ms
         self.tracked_runs.append(
-            TrackedRun("schedule", row.id, (row.spec.queue,), part, at_ms, due_ms)
+            TrackedRun(
+                what="schedule",
+                name=row.id,
+                queues=(row.spec.queue,),
+                part=part,
+                start_ms=at_ms,
+                due_ms=due_ms,
+            )
         )
 
     # -- workflows -------------------------------------------------------------------------------
@@ -237,7 +244,13 @@ class DependencyGraph:
         start_ms = flow.created_ms - self._now_ms
         name = flow.name or str(flow.id)
         self.workflows[flow.id] = TrackedRun(
-            "workflow", name, queues, workflow_part, start_ms, due_ms, waits_for
+            what="workflow",
+            name=name,
+            queues=queues,
+            part=workflow_part,
+            start_ms=start_ms,
+            due_ms=due_ms,
+            waits_for=waits_for,
         )
         self.tracked_runs.append(self.workflows[flow.id])
 

@@ -321,7 +321,7 @@ class _KindQueue:
         "sorted_runs",
         "tenant",
         "two_attempt_runs",
-    )  # fmt: skip
+    )
 
     def __init__(self, kind: JobKind, kind_index: int, step_ms: float) -> None:
         self.kind, self.number = kind, kind_index
@@ -770,8 +770,8 @@ class SlotCapacity:
         "rate_by_priority",
         "start_rate",
         "step_starts",
-        "tolerance"
-    )  # fmt: skip
+        "tolerance",
+    )
 
     def __init__(self, slots: float, steps: int) -> None:
         self.free = slots

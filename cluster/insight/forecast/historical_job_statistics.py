@@ -92,5 +92,7 @@ def _statistics_of(total: JobTotals) -> TaskStatistics:
     factor = total.busy_ms / attempts / max(sum(quantiles_ms) / SAMPLES, 1e-3)
     return TaskStatistics(
         tuple(max(each, 1e-3) * factor for each in quantiles_ms),
-        retries.attempts / attempts, retries.pauses_ms / max(retries.jobs, 1), total.ran,
-    )  # fmt: skip
+        retries.attempts / attempts,
+        retries.pauses_ms / max(retries.jobs, 1),
+        total.ran,
+    )

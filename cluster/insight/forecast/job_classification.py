@@ -132,9 +132,18 @@ class JobKinds:
             limits.append((self._shared_limit(lock_subject(name), "lock"), 0))
         tenant, share = self._fair_shares(queue)
         return JobKind(
-            queue, task, priority, statistics.runs_ms, tuple(pools), tuple(limits), gate, tenant,
-            share, statistics.again, statistics.pause_ms,
-        )  # fmt: skip
+            queue=queue,
+            task=task,
+            priority=priority,
+            runs_ms=statistics.runs_ms,
+            pools=tuple(pools),
+            limits=tuple(limits),
+            gate=gate,
+            tenant=tenant,
+            share=share,
+            again=statistics.again,
+            pause_ms=statistics.pause_ms,
+        )
 
     def _add_limit(self, limit: ModelLimit) -> int:
         self.limits.append(limit)

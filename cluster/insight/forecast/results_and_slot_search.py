@@ -102,10 +102,15 @@ def run_forecast(forecast_input: ForecastInput, now_ms: int) -> ForecastResult:
             workers, slots = pools.get(pool.name, (0, 0))
             pools[pool.name] = workers + pool.workers, slots + pool.slots
     return ForecastResult(
-        now_ms, model_input.horizon_ms, queues, runs, pools, forecast_input.knows_day,
-        forecast_input.is_cut,
+        at_ms=now_ms,
+        horizon_ms=model_input.horizon_ms,
+        queues=queues,
+        runs=runs,
+        pools=pools,
+        knows_day=forecast_input.knows_day,
+        is_cut=forecast_input.is_cut,
         workers_change=any(pool.changes for pool in model_input.pools),
-    )  # fmt: skip
+    )
 
 
 def _queue_result(
@@ -121,17 +126,21 @@ def _queue_result(
     growth = (backlog[-1] - backlog[-1 - window]) / (hours * window / (len(backlog) - 1))
     top_gate = projection.gate_counts.most_common(1)
     result = QueueResult(
-        name, forecast_input.waiting[name],
-        None if projection.empty_ms is None else now_ms + projection.empty_ms,
-        projection.peak, now_ms + projection.most_ms, backlog, growth if backlog[-1] else 0.0,
-        top_gate[0][0] if top_gate and projection.peak else "",
+        queue=name,
+        waiting=forecast_input.waiting[name],
+        empty_ms=None if projection.empty_ms is None else now_ms + projection.empty_ms,
+        most=projection.peak,
+        most_ms=now_ms + projection.most_ms,
+        waits=backlog,
+        growth=growth if backlog[-1] else 0.0,
+        held_by=top_gate[0][0] if top_gate and projection.peak else "",
         unknown=uncertainties.affecting(projection.empty_ms, (name,)),
         unlike=forecast_input.unusual_arrivals.get(name),
         delayed=_delayed(
             forecast_input.later.get(name, {}), forecast_input.model_input.horizon_ms, len(backlog)
         ),
         sample_warnings=uncertainties.small_sample_warnings(projection.empty_ms, (name,)),
-    )  # fmt: skip
+    )
     if projection.empty_ms is None and projection.waiting:
         result.more_slots = slot_search.find(name, lambda a: a.queues[name].empty_ms is not None)
     return result
@@ -200,15 +209,20 @@ def _run_result(
         or (ASSUMED_WAIT_NOTE if is_late else UNLINKED_CHILDREN_NOTE) in tracked_run.guesses
     )
     result = RunResult(
-        tracked_run.what, tracked_run.name, tracked_run.queues, now_ms + tracked_run.start_ms,
-        None if ended_ms is None or tracked_run.waits_for else now_ms + ended_ms,
-        None if tracked_run.due_ms is None else now_ms + tracked_run.due_ms,
-        None if is_uncertain else not is_late, tracked_run.waits_for,
+        what=tracked_run.what,
+        name=tracked_run.name,
+        queues=tracked_run.queues,
+        start_ms=now_ms + tracked_run.start_ms,
+        end_ms=None if ended_ms is None or tracked_run.waits_for else now_ms + ended_ms,
+        due_ms=None if tracked_run.due_ms is None else now_ms + tracked_run.due_ms,
+        in_time=None if is_uncertain else not is_late,
+        waits_for=tracked_run.waits_for,
         unknown=uncertainties.affecting(ended_ms, queues),
         workflows=len(group) if tracked_run.what == "workflow" else 0,
         sample_warnings=uncertainties.small_sample_warnings(ended_ms, queues),
-        needs=tracked_run.needs, guesses=[*tracked_run.guesses],
-    )  # fmt: skip
+        needs=tracked_run.needs,
+        guesses=[*tracked_run.guesses],
+    )
     if result.end_ms is not None:
         result.late_ms = result.end_ms + TAIL_MARGIN_FACTOR * simulation.later_ms[tracked_run.part]
     for queue in queues if is_late else ():

@@ -349,7 +349,14 @@ class _InputBuilder:
         # A job that has outlasted all known run times is assumed to end soon.
         remaining_ms = longer[job.id % len(longer)] - ran_ms if longer else self._bucket_ms
         remaining_ms = min(remaining_ms, job.spec_row.spec.timeout_ms)
-        return RunningCohort(kind, pool, remaining_ms, 1, self._add_to_part(job), max(ran_ms, 0.0))
+        return RunningCohort(
+            kind=kind,
+            pool=pool,
+            left_ms=remaining_ms,
+            jobs=1,
+            part=self._add_to_part(job),
+            ran_ms=max(ran_ms, 0.0),
+        )
 
     # -- what will come --------------------------------------------------------------------------
 
@@ -442,20 +449,40 @@ def build_input(
     traces: RunTraces,
 ) -> ForecastInput:
     """Builds the forecast's input. `priorities` apply to future jobs."""
-    builder = _InputBuilder(state, statistics, pools, now_ms, horizon_ms, exclusions)
+    builder = _InputBuilder(
+        state=state,
+        statistics=statistics,
+        pools=pools,
+        now_ms=now_ms,
+        horizon_ms=horizon_ms,
+        exclusions=exclusions,
+    )
     builder.read(priorities, traces)
     running = builder.build_cohorts()
     builder.expect()
     kinds, parts = builder.kinds, builder.parts
     model_input = ModelInput(
-        horizon_ms, kinds.all, pools.pools, kinds.limits, builder.cohorts, running, parts.all,
-        kinds.shares,
-    )  # fmt: skip
+        horizon_ms=horizon_ms,
+        kinds=kinds.all,
+        pools=pools.pools,
+        limits=kinds.limits,
+        cohorts=builder.cohorts,
+        running=running,
+        parts=parts.all,
+        shares=kinds.shares,
+    )
     has_full_day = statistics.arrivals.has_full_day
     unusual_arrivals = dict(statistics.arrivals.unusual_queues()) if has_full_day else {}
     return ForecastInput(
-        model_input, parts.tracked_runs, has_full_day, unusual_arrivals, kinds.unknown_tasks,
-        builder.not_yet_due, parts.is_truncated,
-        set() if has_full_day else builder.steady_queues(), pools.uncertain_from_ms,
-        kinds.small_samples, builder.due,
-    )  # fmt: skip
+        model_input=model_input,
+        tracked_runs=parts.tracked_runs,
+        knows_day=has_full_day,
+        unusual_arrivals=unusual_arrivals,
+        unknown=kinds.unknown_tasks,
+        later=builder.not_yet_due,
+        is_cut=parts.is_truncated,
+        steady=set() if has_full_day else builder.steady_queues(),
+        uncertain_from_ms=pools.uncertain_from_ms,
+        small_samples=kinds.small_samples,
+        waiting=builder.due,
+    )

@@ -82,7 +82,7 @@ class ForecastPools:
         horizon_ms: float,
         pool_sizes: Sequence[RequestedSize] = (),
         viewer: CallerVisibility = UNRESTRICTED_VIEWER,
-    ) -> None:  # fmt: skip
+    ) -> None:
         rows = [row for row in state.tables.workers.values() if not row.draining]
         labelled, keys = LabelledPools(state), dict.fromkeys(pool_of(row.spec) for row in rows)
         for pool in keys:
@@ -171,7 +171,9 @@ def _groups_of_departed_workers(state: State, present: Set[Queues]) -> Iterator[
         last_specs[past_pool.spec.queues] = past_pool.spec
     for queues in last_specs.keys() - present:
         spec = last_specs[queues]
-        yield WorkerGroup("", queues, spec.tasks, spec.labels, [], spec.slots)
+        yield WorkerGroup(
+            name="", queues=queues, tasks=spec.tasks, labels=spec.labels, rows=[], slots=spec.slots
+        )
 
 
 def _names(pools: Iterable[PoolKey], viewer: CallerVisibility) -> dict[PoolKey, str]:

@@ -258,13 +258,13 @@ class _ConditionWatch:
         ]
         entry_actions = [action for action in entry_actions if action.affects(resource)]
         self._result = BisectResult(
-            index,
-            at_ms,
-            entry_actions,
-            earlier_actions,
-            self._submissions.top_submitters(),
-            times,
-            first_ms,
+            index=index,
+            at_ms=at_ms,
+            did=entry_actions,
+            before=earlier_actions,
+            arrived=self._submissions.top_submitters(),
+            times=times,
+            first_ms=first_ms,
         )
         self._holds = True
 

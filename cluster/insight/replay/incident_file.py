@@ -228,9 +228,12 @@ def _write(
     return IncidentMetadata(
         until=until if masks is None else masked_condition(until, masks),
         since=format_utc(since_ms),
-        to=format_utc(state.now_ms), entries=copy.entries, masked=masks is not None,
-        release=release(), level=state.level,
-    )  # fmt: skip
+        to=format_utc(state.now_ms),
+        entries=copy.entries,
+        masked=masks is not None,
+        release=release(),
+        level=state.level,
+    )
 
 
 def _write_state(
@@ -241,12 +244,18 @@ def _write_state(
         write_snapshot_copy(file, ANONYMOUS_CLUSTER_ID, index, state.epoch, chunks)
     with path.open("rb") as file:
         manifest = Manifest(
-            cluster_id=ANONYMOUS_CLUSTER_ID.hex(), node_id="", release="", index=index,
+            cluster_id=ANONYMOUS_CLUSTER_ID.hex(),
+            node_id="",
+            release="",
+            index=index,
             term=state.epoch,
-            created_ms=at_ms, jobs=len(state.tables.jobs), dead_letters=len(state.tables.dead),
-            schedules=len(state.tables.schedules), has_history=False,
+            created_ms=at_ms,
+            jobs=len(state.tables.jobs),
+            dead_letters=len(state.tables.dead),
+            schedules=len(state.tables.schedules),
+            has_history=False,
             parts={STATE: size_and_checksum(file)},
-        )  # fmt: skip
+        )
         with (folder / f"full-{index:020d}-{at_ms:014d}.tar").open("wb") as tar_file:
             tar_file.writelines(stream_tar(manifest, {STATE: file}))
     path.unlink()

@@ -131,7 +131,12 @@ class ActionCollector:
         resources = frozenset(_affected_resources(self._state, inner))
         undo_entry = self._state.tables.undo_log.entries.get(getattr(inner, "undo_id", 0))
         return _PendingCommand(
-            inner, is_signed, target, _to_json_types(before), resources, undo_entry
+            command=inner,
+            is_signed=is_signed,
+            target=target,
+            before=_to_json_types(before),
+            things=resources,
+            deed=undo_entry,
         )
 
     def collect(self, step: AppliedEntry) -> list[OperatorAction]:
@@ -192,7 +197,14 @@ class ActionCollector:
         resources |= {NamedResource("task", name) for name in (*spec.tasks, *previous_spec.tasks)}
         target, now_ms = f"worker {spec.name}", self._state.now_ms
         return OperatorAction(
-            index, now_ms, CLUSTER_ACTOR, REGISTER, target, None, details, frozenset(resources)
+            index=index,
+            at_ms=now_ms,
+            by=CLUSTER_ACTOR,
+            action=REGISTER,
+            target=target,
+            before=None,
+            after=details,
+            things=frozenset(resources),
         )
 
     def _continues_bulk_request(self, command: Any) -> bool:
@@ -278,15 +290,15 @@ def _from_audit_entry(
     )
     undo_entry = matching[0].deed if matching else None
     return OperatorAction(
-        index,
-        entry.at_ms,
-        entry.by,
-        entry.action,
-        entry.target,
-        before,
-        after,
-        resources,
-        undo_entry,
+        index=index,
+        at_ms=entry.at_ms,
+        by=entry.by,
+        action=entry.action,
+        target=entry.target,
+        before=before,
+        after=after,
+        things=resources,
+        deed=undo_entry,
     )
 
 

@@ -400,10 +400,19 @@ def _row(state: State, kind: str, name: str) -> Any:
     tables = state.tables
     if kind == "cluster":
         names = (
-            "now_ms", "epoch", "next_job_id", "next_worker_id", "next_schedule_id", "totals",
-            "library_releases", "missed_occurrences", "level", "setbacks", "forward_jumps",
+            "now_ms",
+            "epoch",
+            "next_job_id",
+            "next_worker_id",
+            "next_schedule_id",
+            "totals",
+            "library_releases",
+            "missed_occurrences",
+            "level",
+            "setbacks",
+            "forward_jumps",
             "max_deleted_version",
-        )  # fmt: skip
+        )
         return {each: getattr(state, each) for each in names}
     if kind == "job":
         return _job(tables.jobs[int(name)]) if int(name) in tables.jobs else None

@@ -185,13 +185,13 @@ async def create_key(node: NodeParts, request: KeyRequest) -> FurtherKey:
     queues = queues or ["*"] * bool(tenant)
     secret = new_secret(key_id := new_key_id())
     key = Key(
-        key_id,
-        secret.digest,
-        request.role,
-        check_label(request.name, "/name"),
-        tuple(prefix_for_tenant(tenant) + queue for queue in queues),
-        SEES_PAYLOADS[request.role] if request.payloads is None else request.payloads,
-        0 if expires_s is None else node.clock.now_ms() + to_ms(expires_s),
+        id=key_id,
+        digest=secret.digest,
+        role=request.role,
+        name=check_label(request.name, "/name"),
+        queues=tuple(prefix_for_tenant(tenant) + queue for queue in queues),
+        sees_payloads=SEES_PAYLOADS[request.role] if request.payloads is None else request.payloads,
+        expires_ms=0 if expires_s is None else node.clock.now_ms() + to_ms(expires_s),
         made_by=PRINCIPAL.get().label,
         tenant=tenant,
         may_answer=request.answers,

@@ -61,16 +61,16 @@ class AuditAnswer(Struct):
 def _entry_view(node: NodeParts, entry: Entry, *, in_chain: bool = True) -> AuditEntryAnswer:
     definition = access_views.audit_definition(node.raft.state, entry.number)
     return AuditEntryAnswer(
-        entry.number if in_chain else None,
-        time_field(entry.at_ms),
-        entry.at_ms,
-        entry.by,
-        entry.action,
-        entry.target,
-        Raw(entry.before),
-        Raw(entry.after),
-        entry.digest.hex() if in_chain else None,
-        Raw(b"null" if definition is None else without_prefix(definition)),
+        number=entry.number if in_chain else None,
+        at=time_field(entry.at_ms),
+        at_ms=entry.at_ms,
+        by=entry.by,
+        action=entry.action,
+        target=entry.target,
+        before=Raw(entry.before),
+        after=Raw(entry.after),
+        digest=entry.digest.hex() if in_chain else None,
+        definition=Raw(b"null" if definition is None else without_prefix(definition)),
     )
 
 

@@ -18,8 +18,12 @@ ROLES: dict[Role, frozenset[AccessRight]] = {
 }
 # Whether a key of this role sees payloads, outputs and logs by default.
 SEES_PAYLOADS: dict[Role, bool] = {
-    "viewer": False, "submitter": True, "worker": True, "operator": False, "admin": True
-}  # fmt: skip
+    "viewer": False,
+    "submitter": True,
+    "worker": True,
+    "operator": False,
+    "admin": True,
+}
 
 
 class RequiredPermission(NamedTuple):

@@ -112,13 +112,13 @@ async def put_sign_on(node: NodeParts, name: str, request: SignOnRequest) -> Sig
         await reject_adoption(node, grant.tenant or "")
     require_secure_url(request.issuer)
     row = SignOn(
-        name,
-        request.issuer,
-        request.client_id,
-        request.client_secret or "",
-        request.scopes,
-        to_ms(request.session_seconds),
-        tuple(Grant(g.claim, g.value, g.role, g.tenant or "") for g in request.grants),
+        name=name,
+        issuer=request.issuer,
+        client_id=request.client_id,
+        client_secret=request.client_secret or "",
+        scopes=request.scopes,
+        session_ms=to_ms(request.session_seconds),
+        grants=tuple(Grant(g.claim, g.value, g.role, g.tenant or "") for g in request.grants),
     )
     await node.singletons.of(Issuers).metadata_of(row)
     if node.cells is None:  # With cells, an admin may still want to place the tenants.
@@ -210,13 +210,13 @@ async def _create_session_key(
     await reject_adoption(node, grant.tenant)
     secret = new_secret(key_id := new_key_id())
     key = Key(
-        key_id,
-        secret.digest,
-        grant.role,
-        name,
-        (prefix_for_tenant(grant.tenant) + "*",) if grant.tenant else (),
-        SEES_PAYLOADS[grant.role],
-        now_ms + row.session_ms,
+        id=key_id,
+        digest=secret.digest,
+        role=grant.role,
+        name=name,
+        queues=(prefix_for_tenant(grant.tenant) + "*",) if grant.tenant else (),
+        sees_payloads=SEES_PAYLOADS[grant.role],
+        expires_ms=now_ms + row.session_ms,
         made_by=f"sign-on {row.name}",
         tenant=grant.tenant,
         is_session=True,

@@ -41,12 +41,18 @@ def _channel_view(node: NodeParts, row: Channel) -> ChannelView:
     row = decrypted_channel(node.data_keys, row)
     state = "works" if row.tried_ms else "untried"
     return ChannelView(
-        without_tenant(row.name), row.kind, _host_of(row),
-        row.kind == "webhook" and bool(row.secret),
-        row.sender or None, list(row.receivers), time_field(row.changed_ms),
-        "broken" if row.broken_ms else state, time_field(row.tried_ms), time_field(row.broken_ms),
-        row.error or None,
-    )  # fmt: skip
+        name=without_tenant(row.name),
+        kind=row.kind,
+        server=_host_of(row),
+        signed=row.kind == "webhook" and bool(row.secret),
+        sender=row.sender or None,
+        receivers=list(row.receivers),
+        changed_at=time_field(row.changed_ms),
+        state="broken" if row.broken_ms else state,
+        tried_at=time_field(row.tried_ms),
+        broken_at=time_field(row.broken_ms),
+        error=row.error or None,
+    )
 
 
 def _host_of(row: Channel) -> str | None:
@@ -124,12 +130,12 @@ async def put_channel(
     _check_secret(request)
     require_below_count_limit("channels", stored_name, channels(node.raft.state).by_name)
     row = Channel(
-        stored_name,
-        request.kind,
-        _with_tenant_secrets(request.url),
-        _with_tenant_secrets(request.secret),
-        request.sender or "",
-        tuple(request.receivers or ()),
+        name=stored_name,
+        kind=request.kind,
+        url=_with_tenant_secrets(request.url),
+        secret=_with_tenant_secrets(request.secret),
+        sender=request.sender or "",
+        receivers=tuple(request.receivers or ()),
     )
     for pointer, text in (("/url", row.url), ("/secret", row.secret)):
         if len(text) > TEXT_CHARACTERS_MAX:
@@ -196,7 +202,15 @@ async def test_channel(node: NodeParts, name: str) -> DeliveryView:
     row = _find(node, name)
     now_ms = node.clock.now_ms()
     key = f"test-{secrets.token_hex(8)}"
-    incident = Incident(0, "test", "", "this channel works", now_ms, now_ms, key=key)
+    incident = Incident(
+        id=0,
+        alert="test",
+        subject="",
+        text="this channel works",
+        began_ms=now_ms,
+        fired_ms=now_ms,
+        key=key,
+    )
     alert = Alert("test", "waiting", 1)
     base_url = node.settings.dashboard_url or node.raft.leader_http or ""
     message = IncidentMessage(f"msg_{key}", "test", alert, incident, base_url)

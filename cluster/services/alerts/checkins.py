@@ -48,13 +48,23 @@ REPEAT_WINDOW_MS = 1_000
 def _checkin_view(node: NodeParts, row: Checkin) -> CheckinView:
     trigger, planner = row.plan.triggers[0], node.planner
     return CheckinView(
-        without_tenant(row.name), row.condition(planner.now_ms), time_field(row.due_ms),
-        time_field(row.heard_ms), _path(row) if PRINCIPAL.get().may(OPERATE_TENANT) else None,
-        trigger.cron or None, seconds_or_none(trigger.every_ms), row.plan.timezone,
-        row.grace_ms / 1000, seconds_or_none(row.longest_ms), row.note, time_field(row.began_ms),
-        seconds_or_none(row.took_ms), row.message if PRINCIPAL.get().sees_payloads else "",
-        row.version, time_field(row.changed_ms),
-    )  # fmt: skip
+        name=without_tenant(row.name),
+        state=row.condition(planner.now_ms),
+        expected_at=time_field(row.due_ms),
+        heard_at=time_field(row.heard_ms),
+        path=_path(row) if PRINCIPAL.get().may(OPERATE_TENANT) else None,
+        schedule=trigger.cron or None,
+        every_seconds=seconds_or_none(trigger.every_ms),
+        timezone=row.plan.timezone,
+        grace_seconds=row.grace_ms / 1000,
+        longest_seconds=seconds_or_none(row.longest_ms),
+        note=row.note,
+        began_at=time_field(row.began_ms),
+        took_seconds=seconds_or_none(row.took_ms),
+        message=row.message if PRINCIPAL.get().sees_payloads else "",
+        version=row.version,
+        changed_at=time_field(row.changed_ms),
+    )
 
 
 def _path(row: Checkin) -> str:
@@ -82,10 +92,14 @@ async def put_checkin(node: NodeParts, name: str, request: CheckinRequest) -> Ch
     except TimingError as error:
         raise validation_error(error.field, str(error)) from None
     row = Checkin(
-        stored_name, secrets.token_urlsafe(SECRET_BYTES), plan, to_ms(request.grace_seconds),
-        0 if request.longest_seconds is None else to_ms(request.longest_seconds), request.note,
-        _next_ms(node, plan, stored_name, planner.now_ms),
-    )  # fmt: skip
+        name=stored_name,
+        secret=secrets.token_urlsafe(SECRET_BYTES),
+        plan=plan,
+        grace_ms=to_ms(request.grace_seconds),
+        longest_ms=0 if request.longest_seconds is None else to_ms(request.longest_seconds),
+        note=request.note,
+        due_ms=_next_ms(node, plan, stored_name, planner.now_ms),
+    )
     await propose(node, PutCheckin(row))
     return get_checkin(node, name)
 

@@ -114,12 +114,22 @@ def _incident_view(node: NodeParts, row: Incident) -> IncidentView:
     knows_quiet_period = node.raft.is_leader and not row.over_ms
     clear_ms = node.incidents_clear_since_ms.get(row.id, 0) if knows_quiet_period else 0
     return IncidentView(
-        str(row.id), without_tenant(row.alert), without_tenant(row.subject) or None, text,
-        time_field(row.began_ms), time_field(row.fired_ms), time_field(row.notified_ms),
-        time_field(row.over_ms), list(map(str, job_ids)), time_field(response.acknowledged_ms),
-        response.acknowledged_by or None, time_field(response.escalated_ms),
-        reason or None, time_field(clear_ms), time_field(_fires_ms(node, row)),
-    )  # fmt: skip
+        id=str(row.id),
+        alert=without_tenant(row.alert),
+        subject=without_tenant(row.subject) or None,
+        text=text,
+        began_at=time_field(row.began_ms),
+        fired_at=time_field(row.fired_ms),
+        told_at=time_field(row.notified_ms),
+        over_at=time_field(row.over_ms),
+        job_ids=list(map(str, job_ids)),
+        acknowledged_at=time_field(response.acknowledged_ms),
+        acknowledged_by=response.acknowledged_by or None,
+        escalated_at=time_field(response.escalated_ms),
+        reason=reason or None,
+        clear_since=time_field(clear_ms),
+        fires_at=time_field(_fires_ms(node, row)),
+    )
 
 
 def _fires_ms(node: NodeParts, row: Incident) -> int:
@@ -151,13 +161,25 @@ def _alert_view(node: NodeParts, row: Alert, open_incidents: Sequence[Incident])
         subject if describe_scope(row.scope) == each else None for each in SCOPES
     )
     return AlertView(
-        without_tenant(row.name), row.watch, row.limit, queue, task, schedule,
-        seconds_or_none(row.window_ms), row.for_ms / 1000, row.quiet_ms / 1000,
-        list(map(without_tenant, row.notify)), row.note,
-        time_field(row.changed_ms), len(open_incidents),
-        [_incident_view(node, each) for each in open_incidents[:OPEN_SHOWN]], checkin,
-        escalation, problem, sum(not each.fired_ms for each in open_incidents),
-    )  # fmt: skip
+        name=without_tenant(row.name),
+        watch=row.watch,
+        limit=row.limit,
+        queue=queue,
+        task=task,
+        schedule=schedule,
+        window_seconds=seconds_or_none(row.window_ms),
+        for_seconds=row.for_ms / 1000,
+        quiet_seconds=row.quiet_ms / 1000,
+        notify=list(map(without_tenant, row.notify)),
+        note=row.note,
+        changed_at=time_field(row.changed_ms),
+        open=len(open_incidents),
+        incidents=[_incident_view(node, each) for each in open_incidents[:OPEN_SHOWN]],
+        checkin=checkin,
+        escalation=escalation,
+        problem=problem,
+        pending=sum(not each.fired_ms for each in open_incidents),
+    )
 
 
 def _find_alert(node: NodeParts, name: str) -> Alert:
@@ -297,9 +319,17 @@ def _build_alert(node: NodeParts, name: str, request: AlertRequest) -> Alert:
     notify = _channels(node, request.notify, "/notify")
     window_ms = watch.window_ms if request.window_seconds is None else to_ms(request.window_seconds)
     return Alert(
-        name, request.watch, request.limit, scope, subject, window_ms, to_ms(request.for_seconds),
-        to_ms(request.quiet_seconds), notify, request.note,
-    )  # fmt: skip
+        name=name,
+        watch=request.watch,
+        limit=request.limit,
+        scope=scope,
+        subject=subject,
+        window_ms=window_ms,
+        for_ms=to_ms(request.for_seconds),
+        quiet_ms=to_ms(request.quiet_seconds),
+        notify=notify,
+        note=request.note,
+    )
 
 
 def _command(

@@ -24,8 +24,11 @@ from quorate.wire.parsing.stored_secret_references import MARK as SECRET_MARK
 BYTES_MAX = 4 << 20  # for all calls of a plan; further payloads count as unknown
 CALL_BYTES = 200  # of a call without its payload
 ENDED_JOB = dict.fromkeys(EndedJob.__struct_fields__) | {
-    "id": "1", "name": "", "status": "completed", "attempt": 1,
-}  # fmt: skip
+    "id": "1",
+    "name": "",
+    "status": "completed",
+    "attempt": 1,
+}
 
 
 class FutureCall(NamedTuple):

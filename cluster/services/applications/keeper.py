@@ -237,7 +237,12 @@ async def _create_missing_alerts(node: NodeParts) -> None:
             prefix = f"{tenant}." if tenant else ""
             if state.tables.alerts.find(prefix + ALERT_NAME) is None:
                 row = Alert(
-                    prefix + ALERT_NAME, "stranded", 1, "queue", f"{prefix}*",
-                    for_ms=ALERT_AFTER_MS, note=ALERT_NOTE,
-                )  # fmt: skip
+                    prefix + ALERT_NAME,
+                    "stranded",
+                    1,
+                    "queue",
+                    f"{prefix}*",
+                    for_ms=ALERT_AFTER_MS,
+                    note=ALERT_NOTE,
+                )
                 await node.proposer.propose(SetAlert(row.name, row))

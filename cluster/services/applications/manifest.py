@@ -129,9 +129,14 @@ def version_without_outline(application: str, request: wire.VersionRequest) -> V
         check_label(release, "/manifest/release")
     digest = blake2b(f"{application} ".encode() + text, digest_size=ID_BYTES).hexdigest()
     return Version(
-        f"{with_tenant(application)}@{digest}", release or "", text, Outline(),
-        served_queues(request.queues), tuple(sorted(principal.queues)), principal.label,
-    )  # fmt: skip
+        name=f"{with_tenant(application)}@{digest}",
+        release=release or "",
+        manifest=text,
+        outline=Outline(),
+        served=served_queues(request.queues),
+        allowed=tuple(sorted(principal.queues)),
+        created_by=principal.label,
+    )
 
 
 async def outline_of(
@@ -168,7 +173,14 @@ async def outline_of(
             await slicer.step()
     queues = tuple(map(with_tenant, manifest.queues))
     limits = outline_limits(version.application, declared.tasks)
-    return Outline(queues, tasks, schedules, graphs, continuing, limits), warnings
+    return Outline(
+        queues=queues,
+        tasks=tasks,
+        schedules=schedules,
+        graphs=graphs,
+        continuing=continuing,
+        limits=limits,
+    ), warnings
 
 
 async def _call_digests(

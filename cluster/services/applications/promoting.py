@@ -96,7 +96,13 @@ async def promote(
         report = unfit_work(node, row.name, ready.pools, accepted)
         unfit = await TimeSlicer(node.clock).run(report)
     return wire.PromotionView(
-        without_tenant(row.name), release, version.id, trial.described, findings, unfit, notes
+        application=without_tenant(row.name),
+        release=release,
+        version=version.id,
+        changes=trial.described,
+        findings=findings,
+        unfit=unfit,
+        notes=notes,
     )
 
 

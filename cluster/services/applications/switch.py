@@ -69,10 +69,19 @@ STOPPED_NOTE = "it is no longer in the code of its application"
 OTHER_CELL_NOTE = "it runs only in the cell of its queue, which needs a worker of its application"
 REASON = "deploy"
 # The values of these fields are shown in a plan. Other fields may hold payloads.
-SHOWN_FIELDS = frozenset({
-    "name", "queue", "schedule", "every_seconds", "timezone", "overlap", "priority", "max_retries",
-    "timeout_seconds",
-})  # fmt: skip
+SHOWN_FIELDS = frozenset(
+    {
+        "name",
+        "queue",
+        "schedule",
+        "every_seconds",
+        "timezone",
+        "overlap",
+        "priority",
+        "max_retries",
+        "timeout_seconds",
+    }
+)
 
 # Returns the task or workflow, and the queue, of what a stored definition starts.
 WorkOf = Callable[[str], Iterable[tuple[str, str]]]
@@ -107,10 +116,16 @@ class Switch:
     def command(self) -> SwitchVersion:
         row, version = self._row, self._version
         return SwitchVersion(
-            row.name, row.version, version.name, version.served, tuple(self._owned.values()),
-            tuple(self._read), tuple(self._changes), self._private,
-            tuple(pool.version.name for pool in self._pools),
-        )  # fmt: skip
+            name=row.name,
+            expected_version=row.version,
+            to=version.name,
+            served=version.served,
+            owned=tuple(self._owned.values()),
+            read=tuple(self._read),
+            changes=tuple(self._changes),
+            private=self._private,
+            pools=tuple(pool.version.name for pool in self._pools),
+        )
 
     async def build(
         self, declared: Declared, pools: Sequence[Pool] = (), *, keeps_newer_rules: bool = False

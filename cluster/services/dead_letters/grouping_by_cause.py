@@ -119,10 +119,15 @@ def _group_of(failure: Failure, tenants: Collection[str]) -> tuple[str, str]:
 
 def dead_letter_filter(query: FailuresQuery) -> DeadFilterRequest:
     return DeadFilterRequest(
-        query.queue or None, query.name or None, query.tag or None, query.error or None,
-        query.group or None, None, dict(parse_metadata_filters(query.metadata)) or None,
-        query.description or None,
-    )  # fmt: skip
+        queue=query.queue or None,
+        name=query.name or None,
+        tag=query.tag or None,
+        error=query.error or None,
+        group=query.group or None,
+        before=None,
+        metadata=dict(parse_metadata_filters(query.metadata)) or None,
+        description=query.description or None,
+    )
 
 
 def _job_filter_of(dead_filter: DeadFilterRequest) -> JobFilter:
@@ -237,9 +242,15 @@ async def dead_letter_groups(
         if group is None:
             message = normalize_message(failure.error_message)
             group = groups[key] = DeadLetterGroup(
-                key, failure.spec.name, failure.error_type, message, failure.error_message,
-                failure.id, [], tenant,
-            )  # fmt: skip
+                id=key,
+                name=failure.spec.name,
+                error_type=failure.error_type,
+                message=message,
+                example=failure.error_message,
+                newest_id=failure.id,
+                queues=[],
+                tenant=tenant,
+            )
         group.add(failure)
     return sorted(groups.values(), key=lambda each: (-each.count, each.name, each.id))
 

@@ -121,12 +121,20 @@ async def group_dead(node: NodeParts, query: GroupsQuery) -> FailureGroups:
     end = start + query.limit
     items = [
         FailureGroup(
-            each.id, each.name, each.error_type, each.message, each.example, str(each.newest_id),
-            [*map(without_tenant, each.queues)], each.count, time_field(each.first_ms),
-            time_field(each.last_ms), each.tenant or None,
+            group=each.id,
+            name=each.name,
+            error_type=each.error_type,
+            message=each.message,
+            example=each.example,
+            newest_job_id=str(each.newest_id),
+            queues=[*map(without_tenant, each.queues)],
+            count=each.count,
+            first_at=time_field(each.first_ms),
+            last_at=time_field(each.last_ms),
+            tenant=each.tenant or None,
         )
         for each in groups[start:end]
-    ]  # fmt: skip
+    ]
     next_cursor = make_cursor(b"g%d" % end) if end < len(groups) else None
     return FailureGroups(items, sum(each.count for each in groups), len(groups), next_cursor)
 

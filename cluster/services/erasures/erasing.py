@@ -65,13 +65,13 @@ def visible_erasures(node: NodeParts, after: int) -> Iterator[Erasure]:
 
 def _view(row: Erasure) -> ErasureView:
     return ErasureView(
-        row.number,
-        time_field(row.at_ms),
-        row.tenant if row.deletes_tenant else None,
-        [*map(str, row.job_ids)],
-        [*map(str, row.workflow_ids)],
-        [*map(large_files.address_of, row.files)],
-        [*map(large_files.address_of, row.shared_files)],
+        number=row.number,
+        at=time_field(row.at_ms),
+        deleted_tenant=row.tenant if row.deletes_tenant else None,
+        jobs=[*map(str, row.job_ids)],
+        workflows=[*map(str, row.workflow_ids)],
+        pending_files=[*map(large_files.address_of, row.files)],
+        shared_files=[*map(large_files.address_of, row.shared_files)],
     )
 
 

@@ -89,12 +89,12 @@ def _rule_view(node: NodeParts, row: Rule) -> RuleView:
     ]
     job, _ = shown_job(row)
     return RuleView(
-        without_tenant(row.name),
-        without_tenant(row.event),
-        job,
-        when,
-        row.version,
-        time_field(row.changed_ms),
+        name=without_tenant(row.name),
+        event=without_tenant(row.event),
+        job=job,
+        when=when,
+        version=row.version,
+        changed_at=time_field(row.changed_ms),
     )
 
 

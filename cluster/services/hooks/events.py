@@ -74,14 +74,14 @@ async def publish_event(
     )
     job_ids = [*map(int, started)]
     command = PublishEvent(
-        name,
-        payload,
-        ttl_ms,
-        key.key,
-        key.fingerprint,
-        key.ttl_ms,
-        job_ids,
-        origin,
+        name=name,
+        payload=payload,
+        ttl_ms=ttl_ms,
+        request_key=key.key,
+        fingerprint=key.fingerprint,
+        request_ttl_ms=key.ttl_ms,
+        job_ids=job_ids,
+        origin=origin,
         sent_by=PRINCIPAL.get().label,
         outlasts_ttl=request.ttl_seconds is None,
         types=types,

@@ -21,20 +21,33 @@ DOCUMENTED_HEADERS: dict[str, tuple[str, ...]] = {
     "standard": ("webhook-id", "webhook-timestamp", "svix-id", "svix-timestamp"),
     "stripe": (),
     "github": (
-        "x-github-delivery", "x-github-event", "x-github-hook-id",
-        "x-github-hook-installation-target-id", "x-github-hook-installation-target-type",
-        "x-github-enterprise-host", "x-github-enterprise-version",
+        "x-github-delivery",
+        "x-github-event",
+        "x-github-hook-id",
+        "x-github-hook-installation-target-id",
+        "x-github-hook-installation-target-type",
+        "x-github-enterprise-host",
+        "x-github-enterprise-version",
     ),
     "slack": ("x-slack-request-timestamp", "x-slack-retry-num", "x-slack-retry-reason"),
     "shopify": (
-        "x-shopify-topic", "x-shopify-shop-domain", "x-shopify-api-version", "x-shopify-webhook-id",
-        "x-shopify-event-id", "x-shopify-triggered-at", "x-shopify-name",
+        "x-shopify-topic",
+        "x-shopify-shop-domain",
+        "x-shopify-api-version",
+        "x-shopify-webhook-id",
+        "x-shopify-event-id",
+        "x-shopify-triggered-at",
+        "x-shopify-name",
     ),
     "token": (
-        "idempotency-key", "webhook-id", "x-gitlab-event", "x-gitlab-event-uuid",
-        "x-gitlab-instance", "x-gitlab-webhook-uuid",
+        "idempotency-key",
+        "webhook-id",
+        "x-gitlab-event",
+        "x-gitlab-event-uuid",
+        "x-gitlab-instance",
+        "x-gitlab-webhook-uuid",
     ),
-}  # fmt: skip
+}
 COMMON_HEADERS = ("content-type", "user-agent")
 
 

@@ -227,9 +227,16 @@ def submitting_principal(kind: str, name: str, tenant: str) -> Principal:
     label = f"{kind} {name.removeprefix(prefix)}"
     queues = frozenset((f"{prefix}*",)) if prefix else frozenset[str]()
     return Principal(
-        "", label, "submitter", ROLES["submitter"], queues=queues,
-        beginnings=(prefix,) if prefix else (), tenant=tenant, prefix=prefix, label=label,
-    )  # fmt: skip
+        "",
+        label,
+        "submitter",
+        ROLES["submitter"],
+        queues=queues,
+        beginnings=(prefix,) if prefix else (),
+        tenant=tenant,
+        prefix=prefix,
+        label=label,
+    )
 
 
 # -- triggered job storage format ------------------------------------------------------------------

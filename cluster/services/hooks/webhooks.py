@@ -99,11 +99,23 @@ def _hook_view(node: NodeParts, row: Hook) -> HookView:
     counts = node.singletons.of(HookCountsByName).get(row.name) or HookCounts()
     job, options = shown_job(decrypted(node, row))
     return HookView(
-        without_tenant(row.name), row.sender, f"/v1/hooks/{row.name}", job, list(row.events),
-        len(row.secrets) > 1, counts.refused, counts.refusal, row.version,
-        time_field(row.changed_ms), options.deduplicate_by, options.headers, counts.ignored,
-        counts.ignored_reason, counts.repeated, options.encoding,
-    )  # fmt: skip
+        name=without_tenant(row.name),
+        sender=row.sender,
+        path=f"/v1/hooks/{row.name}",
+        job=job,
+        events=list(row.events),
+        has_old_secret=len(row.secrets) > 1,
+        refused=counts.refused,
+        refusal=counts.refusal,
+        version=row.version,
+        changed_at=time_field(row.changed_ms),
+        deduplicate_by=options.deduplicate_by,
+        headers=options.headers,
+        ignored=counts.ignored,
+        ignored_reason=counts.ignored_reason,
+        repeated=counts.repeated,
+        encoding=options.encoding,
+    )
 
 
 async def list_hooks(node: NodeParts, query: NamesQuery) -> Page[HookView]:
@@ -145,7 +157,12 @@ def _build_hook(
     job = encode_triggered_job(definition, options)
     secrets = tuple(OWN_REFERENCE.sub(_with_tenant_reference, each) for each in sent_secrets)
     row = Hook(
-        stored_name, request.sender, secrets, job, tuple(request.events), PRINCIPAL.get().tenant
+        name=stored_name,
+        sender=request.sender,
+        secrets=secrets,
+        job=job,
+        events=tuple(request.events),
+        tenant=PRINCIPAL.get().tenant,
     )
     for secret in row.secrets:
         if len(secret) > SECRET_CHARACTERS_MAX:

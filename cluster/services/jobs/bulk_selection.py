@@ -25,7 +25,14 @@ from quorate.wire.bulk_operations import (
 
 
 def failed_item(id_text: str, problem: ProblemError) -> ItemResult:
-    return ItemResult(id_text, False, None, problem.code, problem.detail, problem.preview)
+    return ItemResult(
+        id=id_text,
+        ok=False,
+        status=None,
+        code=problem.code,
+        detail=problem.detail,
+        preview=problem.preview,
+    )
 
 
 async def per_job_results(

@@ -64,34 +64,40 @@ _decode_spec = decoders.msgpack_decoder(JobSpec).decode
 def finished_view(row: FinishedJob) -> JobView:
     """Converts a history row to the `JobView` type that live jobs use."""
     view = JobView(
-        row.job_id,
-        _decode_spec(row.spec),
-        row.payload,
-        STATE_OF[row.status],
-        row.created_ms,
-        row.run_at_ms,
-        row.attempt,
-        row.failures,
-        row.worker_id,
-        row.started_ms,
-        row.finished_ms,
-        row.error_type,
-        row.error_message,
-        row.output,
-        row.log,
-        row.unique_key,
-        row.schedule_id,
-        row.nominal_ms,
-        row.expires_at_ms,
-        row.deadline_ms,
-        [
+        id=row.job_id,
+        spec=_decode_spec(row.spec),
+        payload=row.payload,
+        state=STATE_OF[row.status],
+        created_ms=row.created_ms,
+        run_at_ms=row.run_at_ms,
+        attempt=row.attempt,
+        failures=row.failures,
+        worker_id=row.worker_id,
+        started_ms=row.started_ms,
+        finished_ms=row.finished_ms,
+        error_type=row.error_type,
+        error_message=row.error_message,
+        output=row.output,
+        log=row.log,
+        unique_key=row.unique_key,
+        schedule_id=row.schedule_id,
+        nominal_ms=row.nominal_ms,
+        expires_at_ms=row.expires_at_ms,
+        deadline_ms=row.deadline_ms,
+        attempts=[
             Attempt(
-                a.attempt, a.worker_id, a.started_ms, a.ended_ms,
-                a.outcome, a.error_type, a.error_message, a.log,
+                number=a.attempt,
+                worker_id=a.worker_id,
+                started_ms=a.started_ms,
+                ended_ms=a.ended_ms,
+                outcome=a.outcome,
+                error_type=a.error_type,
+                error_message=a.error_message,
+                log=a.log,
             )
             for a in row.attempts
         ],
-    )  # fmt: skip
+    )
     needs = decode_needs(row.needs)
     if needs is not None:
         view.locks = needs.locks
@@ -291,11 +297,14 @@ def build_job_filter(request: JobFilterRequest, now_ms: int) -> JobFilter:
     if age_s is not None:
         before_ms = max(now_ms - round(age_s * 1000) + 1, 1)
     return JobFilter(
-        request.status or "", with_tenant(request.queue or ""), request.name or "",
-        request.tag or "",
-        with_tenant(request.schedule_id or ""), before_ms,
+        status=request.status or "",
+        queue=with_tenant(request.queue or ""),
+        name=request.name or "",
+        tag=request.tag or "",
+        schedule_id=with_tenant(request.schedule_id or ""),
+        created_before_ms=before_ms,
         notes=build_notes_search(request.metadata, request.description),
-    )  # fmt: skip
+    )
 
 
 def build_keys_and_dates(query: JobsQuery) -> KeysAndDates | None:
@@ -428,14 +437,14 @@ async def _list_history(
     """Returns finished jobs by id, and the last id if their size has ended the list, or else 0."""
     await node.raft.between_entries()
     query = HistoryQuery(
-        job_filter.status or None,
-        job_filter.queue or None,
-        job_filter.name or None,
-        job_filter.tag or None,
-        job_filter.queues,
-        job_filter.notes,
-        job_filter.keys_and_dates,
-        job_filter.created_by or None,
+        status=job_filter.status or None,
+        queue=job_filter.queue or None,
+        name=job_filter.name or None,
+        tag=job_filter.tag or None,
+        queues=job_filter.queues,
+        notes=job_filter.notes,
+        keys_and_dates=job_filter.keys_and_dates,
+        created_by=job_filter.created_by or None,
     )
     read = HistoryRead("list", query=query, before=before_id, limit=limit, bytes_max=PAGE_BYTES_MAX)
     rows = (await read_history(node, read)).rows

@@ -139,9 +139,14 @@ async def patch_job(
     is_rescheduled = patch.delay_seconds is not None or patch.run_at is not None
     now_ms = node.clock.now_ms()
     command = ChangeJob(
-        job_id, changes, due_ms(times, now_ms) or now_ms if is_rescheduled else None,
-        keys, changes_needs and keys is None, expected_version, notes,
-    )  # fmt: skip
+        job_id=job_id,
+        changes=changes,
+        run_at_ms=due_ms(times, now_ms) or now_ms if is_rescheduled else None,
+        keys=keys,
+        drops_keys=changes_needs and keys is None,
+        expected_version=expected_version,
+        notes=notes,
+    )
     async with reserve_job_quota(node, 0, jobs_by_queue):
         result = await node.proposer.propose(command)
     has_new_payload = changes.payload is not None

@@ -155,10 +155,13 @@ def timeline(view: JobView) -> list[TimelineEvent]:
     if view.started_ms and view.attempt > last_ended_attempt:
         events.append(
             TimelineEvent(
-                time_field(view.started_ms), "started", view.attempt,
-                format_worker_id(view.worker_id), None,
+                time_field(view.started_ms),
+                "started",
+                view.attempt,
+                format_worker_id(view.worker_id),
+                None,
             )
-        )  # fmt: skip
+        )
     events.append(
         _last_event(view, bool(last_ended_attempt) and last_ended_attempt == view.attempt)
     )

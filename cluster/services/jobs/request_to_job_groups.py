@@ -243,13 +243,13 @@ def callback_of(request: LaterRequest | None, pointer: str, settings: Settings) 
         spec, payload = spec_of(request, settings), definition_payload(request, settings)
         require_queue_access(spec.queue)
         return Callback(
-            spec,
-            unclosed_payload(payload),
-            to_ms(request.queue_timeout_seconds or 0),
-            to_ms(request.total_timeout_seconds or 0),
-            callback_of(follow_ups.on_success, "/on_success", settings),
-            callback_of(follow_ups.on_failure, "/on_failure", settings),
-            locks_keys_and_notes(request),
+            spec=spec,
+            opening=unclosed_payload(payload),
+            queue_timeout_ms=to_ms(request.queue_timeout_seconds or 0),
+            total_timeout_ms=to_ms(request.total_timeout_seconds or 0),
+            on_success=callback_of(follow_ups.on_success, "/on_success", settings),
+            on_failure=callback_of(follow_ups.on_failure, "/on_failure", settings),
+            needs=locks_keys_and_notes(request),
         )
     except ProblemError as problem:
         raise problem.with_pointer_prefix(pointer) from None
@@ -461,9 +461,13 @@ def _apply_mixed_priorities(groups: list[JobGroup], priorities: bytearray | None
     if priorities is not None:
         last = groups[-1]
         groups[-1] = MixedGroup(
-            last.spec, last.payloads, last.run_at_ms, last.expires_at_ms, last.deadline_ms,
+            last.spec,
+            last.payloads,
+            last.run_at_ms,
+            last.expires_at_ms,
+            last.deadline_ms,
             priorities=bytes(priorities),
-        )  # fmt: skip
+        )
 
 
 # -- lock and key parsing --------------------------------------------------------------------------

@@ -197,12 +197,12 @@ async def get_result(
 ) -> wire.ResultAnswer:
     view = await wait_for_job(node, job_id, query, while_connected)
     return wire.ResultAnswer(
-        str(view.id),
-        lifecycle.STATUS[view.state],
-        lifecycle.is_finished(view.state),
-        output_json(view.output),
-        view.error_type or None,
-        view.error_message or None,
+        job_id=str(view.id),
+        status=lifecycle.STATUS[view.state],
+        finished=lifecycle.is_finished(view.state),
+        output=output_json(view.output),
+        error_type=view.error_type or None,
+        error_message=view.error_message or None,
     )
 
 

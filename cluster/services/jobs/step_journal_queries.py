@@ -199,7 +199,9 @@ async def copy_steps_command(
     names = {each.name for each in taken_over}
     undos = tuple(each for each in _unused_undos(node, view, row) if each.wait.name in names)
     trim = plan_trim(node.raft.state, Function(0, taken_over), len(taken_over))
-    return AdvanceFunctions(0, [Begin(0, 0, 0, taken_over, undos, trim)])
+    return AdvanceFunctions(
+        0, [Begin(job_id=0, attempt=0, number=0, records=taken_over, undos=undos, trim=trim)]
+    )
 
 
 def _unused_undos(node: NodeParts, view: JobView, row: Function | None) -> Sequence[UnusedUndo]:

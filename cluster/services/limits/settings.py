@@ -228,17 +228,23 @@ def render_limit(node: NodeParts, limit: Limit) -> LimitView:
     running = views.running_count(node.raft.state, limit.subject) if limit.value else None
     scoped = node.raft.state.tables.limits.scoped_subjects(limit.subject)
     return LimitView(
-        without_tenant(limit.name), limit.value or None, limit.concurrency or None,
+        without_tenant(limit.name),
+        limit.value or None,
+        limit.concurrency or None,
         rate_text(limit.rate),
-        limit.rate.burst or None, limit.weight or None, bool(limit.paused_ms),
-        limit.note or None, running, *breaker_fields(node, limit),
+        limit.rate.burst or None,
+        limit.weight or None,
+        bool(limit.paused_ms),
+        limit.note or None,
+        running,
+        *breaker_fields(node, limit),
         adaptive=limit.is_adaptive,
         current_concurrency=views.adaptive_concurrency(node.raft.state, limit.subject),
         unlimited=[*limit.unlimited],
         declared_limits=declared_limit_views(node, limit.subject),
         **budget_fields(limit),
         **spending_fields(node, [limit.subject, *scoped]),
-    )  # fmt: skip
+    )
 
 
 def breaker_fields(

@@ -24,9 +24,13 @@ async def encode_stats(node: NodeParts) -> bytes:
     by_status = views.jobs_by_status(state)
     used_slots = queue_activity.total_used_slots(state, now_ms)
     other_fields = (
-        views.totals(state), views.total_slots(state), used_slots, views.dead_count(state),
-        raft.leader_http, raft.applied_index,
-    )  # fmt: skip
+        views.totals(state),
+        views.total_slots(state),
+        used_slots,
+        views.dead_count(state),
+        raft.leader_http,
+        raft.applied_index,
+    )
     workers = views.active_worker_count(state)
 
     def write() -> bytes:

@@ -64,9 +64,13 @@ def current_generation(node: NodeParts) -> int:
 
 def failover_view(founding: FailoverRecord) -> FailoverView:
     return FailoverView(
-        founding.generation, [*founding.founders], founding.cut, founding.committed, founding.term,
-        [*founding.tail],
-    )  # fmt: skip
+        generation=founding.generation,
+        voters=[*founding.founders],
+        last_index=founding.cut,
+        committed_index=founding.committed,
+        term=founding.term,
+        tail=[*founding.tail],
+    )
 
 
 def regions_view(node: NodeParts) -> RegionsView | None:

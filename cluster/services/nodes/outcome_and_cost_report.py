@@ -175,15 +175,22 @@ def _row(name: str, group: _Group) -> ReportRow:
     by_status, total = group.ended, group.total
     completed_or_failed = by_status["completed"] + by_status["failed"]
     return ReportRow(
-        name or None, by_status["completed"], by_status["failed"], by_status["cancelled"],
+        name or None,
+        by_status["completed"],
+        by_status["failed"],
+        by_status["cancelled"],
         by_status["skipped"],
         round(by_status["completed"] / completed_or_failed, 6) if completed_or_failed else None,
-        total.busy_ms / 1000, _seconds(total.quantile_ms(0.5)), _seconds(total.quantile_ms(0.95)),
+        total.busy_ms / 1000,
+        _seconds(total.quantile_ms(0.5)),
+        _seconds(total.quantile_ms(0.95)),
         total.longest_ms / 1000 if total.ran else None,
         round(total.waited_ms / total.ran / 1000, 3) if total.ran else None,
-        total.priced, *_money(total, group.micros),
-        total.cpu_us / 1e6 if total.cpu_us else None, total.memory_bytes or None,
-    )  # fmt: skip
+        total.priced,
+        *_money(total, group.micros),
+        total.cpu_us / 1e6 if total.cpu_us else None,
+        total.memory_bytes or None,
+    )
 
 
 Money = tuple[int | None, int | None, int | None, int | None, int | None]

@@ -87,19 +87,27 @@ async def fail_over_to(
             await require_permission()
         else:
             result = await raft.consensus.fail_over(
-                request.to, ignore_obstacles=request.force, at_ms=node.clock.now_ms(),
-                by=SIGNER.get(), approve=require_permission,
-            )  # fmt: skip
+                request.to,
+                ignore_obstacles=request.force,
+                at_ms=node.clock.now_ms(),
+                by=SIGNER.get(),
+                approve=require_permission,
+            )
     except MembershipError as error:
         code = "failover_unfinished" if error.code == "unknown" else "region_refused"
         raise ProblemError(code, str(error)) from None
     if (silent_s := result.silent_s) is None:
         silent_s = max(0, node.clock.now_ms() - heard_ms) / 1000
     return FailoverAnswer(
-        request.to, failover_view(result.founding), time_field(replicated_ms),
-        round(silent_s, 3), had_lease, list(result.absent), dry_run=request.dry_run,
+        primary=request.to,
+        failover=failover_view(result.founding),
+        replicated_until=time_field(replicated_ms),
+        silent_seconds=round(silent_s, 3),
+        lease_lifted=had_lease,
+        absent_voters=list(result.absent),
+        dry_run=request.dry_run,
         awaits_cells=node.cells is not None or node.settings.restore_awaits_cells,
-    )  # fmt: skip
+    )
 
 
 async def set_lease(node: NodeParts, request: LeaseRequest) -> RegionsView:

@@ -128,7 +128,14 @@ def _decide(node: NodeParts, plan: JobPlan, options: Options) -> None:
     if not plan.work:
         view = views.job(state, job.id)
         error = None if view is None else last_error(node, view)
-        work = RepairedWork(job.spec_row.spec.name, "job", "failed", OLD_KEY, [], str(job.id))
+        work = RepairedWork(
+            name=job.spec_row.spec.name,
+            kind="job",
+            status="failed",
+            action=OLD_KEY,
+            marks=[],
+            job_id=str(job.id),
+        )
         plan.work = [replace(work, attempt=job.attempt, error=error)]
     if letter is not None and (rejection := own_replay_refusal(state, letter)):
         raise problem_from_rejection(rejection, about=RetryJobs([job.id], 0))

@@ -164,7 +164,14 @@ class JournalComparison:
         return any(each is None or each.size == 1 for each in rows)
 
     def _row_of(self, work: Work, action: str, marks: list[str]) -> RepairedWork:
-        row = RepairedWork(HIDDEN, work.kind, work.status, action, marks, str(self._row.job_id))
+        row = RepairedWork(
+            name=HIDDEN,
+            kind=work.kind,
+            status=work.status,
+            action=action,
+            marks=marks,
+            job_id=str(self._row.job_id),
+        )
         if action != KEPT and self._job is not None:
             row = replace(row, attempt=self._job.attempt)
         if work.status in ("failed", "unfinished"):

@@ -128,9 +128,17 @@ def _undo_view(log: UndoLog, entry: UndoEntry) -> UndoableView:
         if page.kind == "schedule"
     )
     return UndoableView(
-        str(entry.id), time_field(entry.at_ms), entry.action, entry.by, entry.jobs, entry.undone,
-        entry.lost, entry.left, next(names, None), entry.covered,
-    )  # fmt: skip
+        id=str(entry.id),
+        at=time_field(entry.at_ms),
+        action=entry.action,
+        by=entry.by,
+        jobs=entry.jobs,
+        undone=entry.undone,
+        lost=entry.lost,
+        left=entry.left,
+        schedule_id=next(names, None),
+        covered=entry.covered,
+    )
 
 
 def _find(node: NodeParts, undo_id: str) -> UndoEntry:

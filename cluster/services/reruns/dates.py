@@ -65,7 +65,14 @@ async def record_use(node: NodeParts, schedule_id: str, request: wire.UseRequest
     step = check_label(request.step, "/step") if request.step else ""
     if (user := origin_of(node.raft.state, request.logical_time)) is None:
         return
-    command = NoteInput(user.schedule_id, user.nominal_ms, upstream.id, from_ms, until_ms, step)
+    command = NoteInput(
+        schedule_id=user.schedule_id,
+        nominal_ms=user.nominal_ms,
+        upstream_id=upstream.id,
+        from_ms=from_ms,
+        until_ms=until_ms,
+        step=step,
+    )
     if request.waiting_job_id is not None:
         command = replace(command, waiting_job_id=int(request.waiting_job_id))
         if not _is_new_wait(node.raft.state, command):

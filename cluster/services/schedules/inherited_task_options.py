@@ -74,9 +74,17 @@ RECORDED_DEPTH_MAX = 8
 OMITTED_VALUES = {name: getattr(CallbackRequest(), name) for name in OPTIONS}
 # A stored definition does not tell an empty value of these options from an omitted one.
 EMPTY_VALUES: dict[str, Any] = {
-    "tags": [], "locks": [], "keys": {}, "costs": {}, "resources": {}, "requires": {}, "avoids": {},
-    "prefers": {}, "metadata": {}, "description": "",
-}  # fmt: skip
+    "tags": [],
+    "locks": [],
+    "keys": {},
+    "costs": {},
+    "resources": {},
+    "requires": {},
+    "avoids": {},
+    "prefers": {},
+    "metadata": {},
+    "description": "",
+}
 _decode: BodyDecoder[wire.ScheduleRequest] = BodyDecoder(wire.ScheduleRequest, False)
 
 # For each schedule, a hash of everything that its options were last computed from.
@@ -218,9 +226,12 @@ def acting_as_author(omissions: Omissions, creator: str = "") -> Iterator[None]:
     queues, tenant = omissions.queues, omissions.tenant
     queue_prefixes = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
     principal = ANYBODY._replace(
-        queues=frozenset(queues), beginnings=queue_prefixes, tenant=tenant,
-        prefix=prefix_for_tenant(tenant), label=creator,
-    )  # fmt: skip
+        queues=frozenset(queues),
+        beginnings=queue_prefixes,
+        tenant=tenant,
+        prefix=prefix_for_tenant(tenant),
+        label=creator,
+    )
     token = PRINCIPAL.set(principal)
     try:
         yield
@@ -331,11 +342,25 @@ async def _refresh_command(node: NodeParts, schedule_id: str) -> PutOpenSchedule
     with acting_as_author(omissions):
         view = decrypt_schedule(node, view)
     stored = PutOpenSchedule(
-        view.id, view.spec, view.payload, "", 0, view.next_fire_ms, True, view.queue_timeout_ms,
-        view.total_timeout_ms, view.plan, view.overlap, view.max_executions, view.next_nominal_ms,
-        expected_version=view.version, reason=REASON,
-        on_success=view.on_success, on_failure=view.on_failure, needs=view.needs,
-    )  # fmt: skip
+        schedule_id=view.id,
+        spec=view.spec,
+        payload=view.payload,
+        cron="",
+        every_ms=0,
+        next_fire_ms=view.next_fire_ms,
+        replace=True,
+        queue_timeout_ms=view.queue_timeout_ms,
+        total_timeout_ms=view.total_timeout_ms,
+        plan=view.plan,
+        overlap=view.overlap,
+        max_executions=view.max_executions,
+        next_nominal_ms=view.next_nominal_ms,
+        expected_version=view.version,
+        reason=REASON,
+        on_success=view.on_success,
+        on_failure=view.on_failure,
+        needs=view.needs,
+    )
     stored = with_ledger(stored, view.workflow, view)
     if view.workflow is None:
         command = with_current_defaults(node, stored, omissions, view)

@@ -107,12 +107,21 @@ def _workflow_runs(
     ]
     return [
         JobView(
-            each.run_id, tables.schedules[schedule_id].spec, b"null", each.state, each.started_ms,
-            each.started_ms, 1, 0, started_ms=each.started_ms, finished_ms=each.ended_ms,
-            schedule_id=schedule_id, nominal_ms=each.nominal_ms,
+            id=each.run_id,
+            spec=tables.schedules[schedule_id].spec,
+            payload=b"null",
+            state=each.state,
+            created_ms=each.started_ms,
+            run_at_ms=each.started_ms,
+            attempt=1,
+            failures=0,
+            started_ms=each.started_ms,
+            finished_ms=each.ended_ms,
+            schedule_id=schedule_id,
+            nominal_ms=each.nominal_ms,
         )
         for each in nlargest(limit, records, key=lambda each: each.run_id)
-    ]  # fmt: skip
+    ]
 
 
 def _require_known(node: NodeParts, schedule_id: str, found: object) -> None:
@@ -160,7 +169,7 @@ class TimelineCursor(NamedTuple):
                 "query parameter: this cursor did not come from a page; use the next_cursor "
                 "of the previous page",
                 pointer="/cursor",
-            )  # fmt: skip
+            )
         return cls(int(seq[:19]), int(job_id[:19]))
 
 

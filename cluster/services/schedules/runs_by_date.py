@@ -295,9 +295,14 @@ class LedgerReader:
         from_ms = rows[-1].nominal_ms if len(rows) == PAGE_RUNS else from_ms
         for each in rows:
             runs[each.job_id] = Interval(
-                each.nominal_ms, 0, row.plan.timezone, STATE_OF[each.status], each.job_id,
-                started_ms=each.created_ms, ended_ms=each.finished_ms,
-            )  # fmt: skip
+                each.nominal_ms,
+                0,
+                row.plan.timezone,
+                STATE_OF[each.status],
+                each.job_id,
+                started_ms=each.created_ms,
+                ended_ms=each.finished_ms,
+            )
         runs |= self._live_runs()
         for run_id in sorted(runs.keys() - {each.run_id for each in self.ledger.unplanned}):
             run = runs[run_id]
@@ -313,9 +318,13 @@ class LedgerReader:
         for job in map(tables.jobs.get, tables.runs.get(self.row.id, ())):
             if job is not None and job.extra is not None:
                 runs[job.id] = Interval(
-                    job.extra.nominal_ms, 0, timezone, lifecycle.RUNNING, job.id,
+                    job.extra.nominal_ms,
+                    0,
+                    timezone,
+                    lifecycle.RUNNING,
+                    job.id,
                     started_ms=job.created_ms,
-                )  # fmt: skip
+                )
         return runs
 
 

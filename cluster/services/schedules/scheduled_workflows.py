@@ -283,10 +283,14 @@ async def _filled_template(node: NodeParts, request: ScheduleRequest) -> Any:
     try:
         content = _accepting_placeholders(content, values)
         return await filling.run_off_loop(
-            len(version.content) + len(encode_json(values)), filling.filled_request,
-            content, text, values, filling.template_tag(name, version.number),
+            len(version.content) + len(encode_json(values)),
+            filling.filled_request,
+            content,
+            text,
+            values,
+            filling.template_tag(name, version.number),
             node.settings,
-        )  # fmt: skip
+        )
     except Unfit as error:
         detail = f"parameter {error.name:.64} of template {name}@{version.number}: {error}"
         raise validation_error(

@@ -179,10 +179,13 @@ async def backfill(
     command = StartBackfill(schedule_id, nominals, overlap, request.per_minute, request.note)
     starts = [e.start_ms or await _interval_start(node, view, e.nominal_ms) for e in chosen]
     command = StartDatedBackfill(
-        **asdict(command), starts=starts, max_parallel=max_parallel,
-        newest_first=request.order == "newest_first", skip_succeeded=request.skip_succeeded,
+        **asdict(command),
+        starts=starts,
+        max_parallel=max_parallel,
+        newest_first=request.order == "newest_first",
+        skip_succeeded=request.skip_succeeded,
         gaps=await _unrecorded_gaps(node, view),
-    )  # fmt: skip
+    )
     # With a rate, `allow_all` starts each run however many earlier ones are unfinished.
     overlapping = len(nominals) if request.per_minute else CATCHUP_RUNS_MAX
     parallel_runs = min(

@@ -33,12 +33,14 @@ def store_view(node: NodeParts, queue: str | None) -> StoreView:
     tenant = PRINCIPAL.get().tenant or node.data_keys.owner_of(unquote(queue or ""))
     encrypt = node.data_keys.encrypts_files(tenant, SOURCE_TENANT.get())
     return StoreView(
-        NEVER_STORED_BYTES if encrypt and queue is None else settings.payload_max_bytes,
-        marks.own,
-        marks.cleanup_prefix,
-        time_field(node.raft.state.now_ms),
-        settings.history_retention_days * DAY_SECONDS,
-        encrypt,
+        payload_max_bytes=NEVER_STORED_BYTES
+        if encrypt and queue is None
+        else settings.payload_max_bytes,
+        mark=marks.own,
+        cleans=marks.cleanup_prefix,
+        now=time_field(node.raft.state.now_ms),
+        kept_seconds=settings.history_retention_days * DAY_SECONDS,
+        encrypt=encrypt,
     )
 
 

@@ -231,7 +231,14 @@ def variant_of(
     )
     confined = _is_confined() and any(getattr(options, name) for name in FOLLOW_UPS)
     release, now_ms = request.release or "", node.clock.now_ms()
-    return DeclaredVariant(queues, options, routes, confined, release, now_ms)
+    return DeclaredVariant(
+        queues=queues,
+        options=options,
+        routes=routes,
+        confined=confined,
+        release=release,
+        declared_ms=now_ms,
+    )
 
 
 def _without_prefix(job: Any, prefix: str) -> Any:

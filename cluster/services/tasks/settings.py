@@ -78,7 +78,11 @@ def _render_task(node: NodeParts, name: str) -> wire.TaskNameView:
     since = time_field(setting.paused_ms)
     limits = *limit_fields(limit), *breaker_fields(node, limit)
     return wire.TaskNameView(
-        task_name_for_caller(name), bool(setting.paused_ms), since, setting.note or None, *limits,
+        task_name_for_caller(name),
+        bool(setting.paused_ms),
+        since,
+        setting.note or None,
+        *limits,
         default_queue=effective_queue(node, tenant, task),
         declared=declared_views(node, tenant, task),
         adaptive=limit.is_adaptive,
@@ -87,7 +91,7 @@ def _render_task(node: NodeParts, name: str) -> wire.TaskNameView:
         declared_limits=declared_limit_views(node, limit.subject),
         for_all_tenants=_shared_limits(node, task) if tenant else None,
         task=task,
-    )  # fmt: skip
+    )
 
 
 def _shared_limits(node: NodeParts, task: str) -> wire.SharedTaskLimits | None:

@@ -292,9 +292,15 @@ class TemplateMigration:
         if notes is not None:
             notes = with_parent_of(notes, decode_notes(job.notes))
         return Remade(
-            job_id, job.version, spec_index, payload, migrated.keys, _new_unique_key(job, spec),
-            job_id in self._held, notes,
-        )  # fmt: skip
+            job_id=job_id,
+            before=job.version,
+            spec=spec_index,
+            payload=payload,
+            keys=migrated.keys,
+            unique_key=_new_unique_key(job, spec),
+            is_held=job_id in self._held,
+            notes=notes,
+        )
 
     def _converter_for(self, spec: JobSpec) -> VersionConverter:
         """Returns the converter for the version that created this spec. Raises ProblemError if that

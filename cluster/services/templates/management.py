@@ -91,12 +91,19 @@ def render_template_view(
     parameters = {name: _parameter_view(each) for name, each in content.parameters.items()}
     is_own = is_owned_by_caller(row)
     return wire.TemplateView(
-        without_tenant(row.name), kind, version.number, row.active, version.digest,
-        content.description,
-        parameters, getattr(content, kind), _tags(row, version.number) if is_own else [],
-        [*row.shared] if is_own else [], time_field(row.changed_ms),
-        "" if is_own else owner_of(node, row),
-    )  # fmt: skip
+        name=without_tenant(row.name),
+        kind=kind,
+        version=version.number,
+        active_version=row.active,
+        digest=version.digest,
+        description=content.description,
+        parameters=parameters,
+        definition=getattr(content, kind),
+        tags=_tags(row, version.number) if is_own else [],
+        shared_with=[*row.shared] if is_own else [],
+        changed_at=time_field(row.changed_ms),
+        shared_by="" if is_own else owner_of(node, row),
+    )
 
 
 def _parameter_view(parameter: Any) -> dict[str, Any]:
@@ -136,8 +143,12 @@ def get_template_history(node: NodeParts, name: str) -> wire.TemplateHistory:
     return wire.TemplateHistory(
         [
             wire.TemplateVersionView(
-                each.number, each.digest, time_field(each.created_ms), each.created_by,
-                _tags(row, each.number), each.number == row.active,
+                version=each.number,
+                digest=each.digest,
+                created_at=time_field(each.created_ms),
+                created_by=each.created_by,
+                tags=_tags(row, each.number),
+                is_active=each.number == row.active,
             )
             for each in reversed(row.versions)
         ],
@@ -145,7 +156,7 @@ def get_template_history(node: NodeParts, name: str) -> wire.TemplateHistory:
             wire.ActivationView(each.number, time_field(each.at_ms), each.by, each.reason)
             for each in reversed(row.activations)
         ],
-    )  # fmt: skip
+    )
 
 
 def _is_stored(row: Template, digest: str, request: wire.TemplateRequest) -> bool:
@@ -205,14 +216,14 @@ async def put_template(
         await propose_template_change(
             node,
             StoreTemplate(
-                stored_name,
-                digest,
-                content,
-                PRINCIPAL.get().label,
-                request.reason,
-                request.draft,
-                expected,
-                request.source or "",
+                name=stored_name,
+                digest=digest,
+                content=content,
+                by=PRINCIPAL.get().label,
+                reason=request.reason,
+                is_draft=request.draft,
+                expected=expected,
+                source=request.source or "",
             ),
         )
     row = find_own(node, name)

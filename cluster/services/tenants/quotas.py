@@ -65,7 +65,7 @@ def _tenant_view(
     key = access_views.payload_keys(state).find(name)
     return TenantAnswer(
         name, quotas, *job_counts, count_schedules(node, name), key is not None and key.is_used
-    )  # fmt: skip
+    )
 
 
 async def list_tenants(node: NodeParts) -> Items[TenantAnswer]:

@@ -79,10 +79,14 @@ WORKERS_SCANNED_MAX = 2_000
 FLAG_HINTS = {  # built-in tasks that a worker runs only when started with a flag
     name: f", which needs a worker started with --{flag}"
     for name, flag in (
-        ("command", "command"), ("http", "http"),
-        ("container", "containers"), ("kubernetes", "kubernetes"), ("ray", "ray"), ("dask", "dask"),
+        ("command", "command"),
+        ("http", "http"),
+        ("container", "containers"),
+        ("kubernetes", "kubernetes"),
+        ("ray", "ray"),
+        ("dask", "dask"),
     )
-}  # fmt: skip
+}
 # The state machine stores these error texts, so they cannot be reworded without a feature level.
 # `why` adds the explanation to a message that contains one of them.
 STORED_ERRORS = {
@@ -110,7 +114,14 @@ async def why_job(node: NodeParts, job_id: int) -> Why:
 def _explain_job(node: NodeParts, view: JobView) -> Why:
     status = lifecycle.STATUS[view.state]
     if status != "pending":
-        return Why(str(view.id), status, _explain_start(node, view), [], None, None)
+        return Why(
+            job_id=str(view.id),
+            status=status,
+            explanation=_explain_start(node, view),
+            obstacles=[],
+            position=None,
+            estimated_start=None,
+        )
     obstacles = [*_not_due_obstacles(node, view), *_closed_gates(node, view)]
     if view.state == lifecycle.RETRYING:  # A job waits in this state between two of its probes.
         for check in wait_reasons.limits_of(node.raft.state, view):
@@ -139,7 +150,14 @@ def _explain_job(node: NodeParts, view: JobView) -> Why:
     )
     if view.is_stopped:
         text += f". {other_remedies(node, view)}"
-    return Why(str(view.id), status, text, obstacles, position, estimate)
+    return Why(
+        job_id=str(view.id),
+        status=status,
+        explanation=text,
+        obstacles=obstacles,
+        position=position,
+        estimated_start=estimate,
+    )
 
 
 # -- what holds it -------------------------------------------------------------------------------

@@ -75,14 +75,14 @@ async def register(node: NodeParts, request: WorkerRequest, address: str) -> Reg
     ttl_s = node.settings.worker_ttl_seconds
     require_this_cell(node, served_queues(request.queues))
     spec = WorkerSpec(
-        request.name or "poll",
-        request.slots,
-        served_queues(request.queues),
-        tuple(request.tasks),
-        polling_worker_labels(request),
-        round(ttl_s * 1000),
-        address,
-        "poll",
+        name=request.name or "poll",
+        slots=request.slots,
+        queues=served_queues(request.queues),
+        tasks=tuple(request.tasks),
+        labels=polling_worker_labels(request),
+        ttl_ms=round(ttl_s * 1000),
+        address=address,
+        protocol="poll",
     )
     former_id = 0 if request.lost_as is None else parse_worker_id(request.lost_as)
     running = await attempts_of(node, request.running)
@@ -134,27 +134,27 @@ def _shared_capabilities(node: NodeParts, worker_id: int) -> list[str]:
 def _assignment_answer(job: Assignment, public_id: str | None) -> AssignmentAnswer:
     payload, traceparent = split_traceparent(job.payload)
     return AssignmentAnswer(
-        str(job.job_id),
-        job.attempt,
-        job.name,
-        without_tenant(job.queue),
-        Raw(payload),
-        job.timeout_ms / 1000,
-        time_field(job.deadline_ms),
-        job.failures,
-        job.max_retries,
-        payload != NO_PAYLOAD,
-        _checkpoint_of(job),
-        traceparent or UNSET,
-        _logical_time_of(job),
-        public_id or UNSET,
-        job.fit or UNSET,
-        job.has_locks or UNSET,
-        job.overtime_ms / 1000 or UNSET,
-        job.hides_logical_time or UNSET,
-        job.payload_types or UNSET,
-        job.progress_timeout_ms / 1000 or UNSET,
-        job.has_steps or UNSET,
+        job_id=str(job.job_id),
+        attempt=job.attempt,
+        name=job.name,
+        queue=without_tenant(job.queue),
+        payload=Raw(payload),
+        timeout_seconds=job.timeout_ms / 1000,
+        deadline=time_field(job.deadline_ms),
+        failures=job.failures,
+        max_retries=job.max_retries,
+        has_payload=payload != NO_PAYLOAD,
+        checkpoint=_checkpoint_of(job),
+        traceparent=traceparent or UNSET,
+        logical_time=_logical_time_of(job),
+        public_id=public_id or UNSET,
+        fit=job.fit or UNSET,
+        has_locks=job.has_locks or UNSET,
+        overtime_seconds=job.overtime_ms / 1000 or UNSET,
+        hides_logical_time=job.hides_logical_time or UNSET,
+        payload_types=job.payload_types or UNSET,
+        progress_timeout_seconds=job.progress_timeout_ms / 1000 or UNSET,
+        has_steps=job.has_steps or UNSET,
     )
 
 
@@ -202,13 +202,13 @@ async def heartbeat(node: NodeParts, worker_id: int, body: HeartbeatRequest) -> 
         each for each in beat.stopping if is_uninterruptible(node.raft.state, each[0])
     ]
     return HeartbeatAnswer(
-        await attempt_answers(node, beat.to_cancel),
-        await attempt_answers(node, beat.stopping),
-        beat.drains,
-        beat.must_resend,
-        await attempt_answers(node, beat.woken),
-        await attempt_answers(node, may_finish_attempts),
-        _slots_to_tell(node, worker_id),
+        cancel=await attempt_answers(node, beat.to_cancel),
+        stop=await attempt_answers(node, beat.stopping),
+        drain=beat.drains,
+        tell_again=beat.must_resend,
+        woken=await attempt_answers(node, beat.woken),
+        may_finish=await attempt_answers(node, may_finish_attempts),
+        slots=_slots_to_tell(node, worker_id),
     )
 
 
@@ -347,17 +347,19 @@ def _may_report(node: NodeParts, worker_id: int, job_id: int, attempt: int) -> b
 async def fail(node: NodeParts, job_id: int, request: FailRequest) -> None:
     worker_id, attempt = identify_report(node, job_id, request)
     error = AttemptError(
-        job_id,
-        attempt,
-        request.error_type[:LABEL_CHARACTERS_MAX],
-        request.error[:MESSAGE_CHARACTERS_MAX],
-        request.retryable,
-        truncate_log(request.log),
-        None if request.retry_after_seconds is None else to_ms(request.retry_after_seconds),
-        request.postpones,
-        request.is_outage,
-        request.shares_call,
-        request.keeps_backoff,
+        job_id=job_id,
+        attempt=attempt,
+        error_type=request.error_type[:LABEL_CHARACTERS_MAX],
+        error_message=request.error[:MESSAGE_CHARACTERS_MAX],
+        retryable=request.retryable,
+        log=truncate_log(request.log),
+        retry_after_ms=None
+        if request.retry_after_seconds is None
+        else to_ms(request.retry_after_seconds),
+        postpones=request.postpones,
+        is_outage=request.is_outage,
+        shares_call=request.shares_call,
+        keeps_backoff=request.keeps_backoff,
     )
     await _reclaim(node, worker_id, job_id, attempt)
     propose_final_measurement(node, worker_id, job_id, attempt, request)
@@ -413,13 +415,13 @@ def add_pieces(node: NodeParts, job_id: int, request: PiecesRequest) -> PiecesAn
         raise ProblemError("validation", detail, pointer="/step")
     texts = [json.format(chunk, indent=-1) for chunk in request.pieces]
     item = PiecesItem(
-        job_id,
-        attempt,
-        request.number,
-        texts,
-        step,
-        request.restarts,
-        request.is_last,
+        job_id=job_id,
+        attempt=attempt,
+        number=request.number,
+        pieces=texts,
+        step=step,
+        restarts=request.restarts,
+        is_last=request.is_last,
     )
     streams.add_chunks(worker_id, [item], node.data_keys)
     return PiecesAnswer(streams.next_chunk_number(job_id, attempt))

@@ -34,15 +34,17 @@ class _MeasurementProposal:
             for item, job in zip(items, rows, strict=True)
         ]
         command = MeasureJobs(
-            self._worker_id,
-            [item.job_id for item in items],
-            [item.attempt for item in items],
-            [min(item.cpu_us, AMOUNT_MAX) for item in items],
-            [min(item.memory_bytes, AMOUNT_MAX) for item in items],
-            [min(i.slotless_ms + ms, AMOUNT_MAX) for i, ms in zip(items, delays_ms, strict=True)],
-            tuple([item.job_id for item in items if item.killed_children]),
-            tuple([item.job_id for item in items if item.read_public_id]),
-            tuple([item.job_id for item in items if item.saw_stop]),
+            worker_id=self._worker_id,
+            job_ids=[item.job_id for item in items],
+            attempts=[item.attempt for item in items],
+            cpu_us=[min(item.cpu_us, AMOUNT_MAX) for item in items],
+            memory_bytes=[min(item.memory_bytes, AMOUNT_MAX) for item in items],
+            slotless_ms=[
+                min(i.slotless_ms + ms, AMOUNT_MAX) for i, ms in zip(items, delays_ms, strict=True)
+            ],
+            killed_children=tuple([item.job_id for item in items if item.killed_children]),
+            read_public_id=tuple([item.job_id for item in items if item.read_public_id]),
+            saw_stop=tuple([item.job_id for item in items if item.saw_stop]),
         )
         return [(command, None)]
 

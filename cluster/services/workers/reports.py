@@ -69,17 +69,17 @@ class BadFrame(Exception):
 def to_attempt_error(item: FailedItem) -> AttemptError:
     """Converts a reported failure to an `AttemptError`, with its texts truncated for storage."""
     return AttemptError(
-        item.job_id,
-        item.attempt,
-        item.error_type[:LABEL_CHARACTERS_MAX],
-        item.error_message[:MESSAGE_CHARACTERS_MAX],
-        item.retryable,
-        truncate_log(item.log),
-        item.retry_after_ms,
-        item.postpones,
-        item.is_outage,
-        item.shares_call,
-        item.keeps_backoff,
+        job_id=item.job_id,
+        attempt=item.attempt,
+        error_type=item.error_type[:LABEL_CHARACTERS_MAX],
+        error_message=item.error_message[:MESSAGE_CHARACTERS_MAX],
+        retryable=item.retryable,
+        log=truncate_log(item.log),
+        retry_after_ms=item.retry_after_ms,
+        postpones=item.postpones,
+        is_outage=item.is_outage,
+        shares_call=item.shares_call,
+        keeps_backoff=item.keeps_backoff,
     )
 
 

@@ -305,8 +305,12 @@ def _merge_successes(frames: Sequence[ResultFrame]) -> Completed | None:
 def _errors(successes: Completed, faults: dict[int, OutputRejection]) -> list[AttemptError]:
     return [
         AttemptError(
-            successes.job_ids[i], successes.attempts[i], fault.code, fault.message, False,
-            reports.truncate_log(successes.logs[i]) if successes.logs else None,
+            job_id=successes.job_ids[i],
+            attempt=successes.attempts[i],
+            error_type=fault.code,
+            error_message=fault.message,
+            retryable=False,
+            log=reports.truncate_log(successes.logs[i]) if successes.logs else None,
         )
         for i, fault in faults.items()
-    ]  # fmt: skip
+    ]

@@ -166,11 +166,23 @@ def render_pool(
     if minimum:
         why += f"; minimum at this time of day: {minimum}"
     return wire.PoolView(
-        name, [*map(without_tenant, pool.key[1])], slots, pool.slots, pool.busy,
-        max(demand.wanted_workers(worker_slots), minimum), pool.workers, round(demand.waiting),
-        round(demand.due), demand.blocked.total(), sorted(demand.blocked), round(demand.work_s, 1),
-        demand.lead_ms / 1000, why, round(demand.expected_slots), minimum,
-    )  # fmt: skip
+        pool=name,
+        queues=[*map(without_tenant, pool.key[1])],
+        wanted_slots=slots,
+        present_slots=pool.slots,
+        busy_slots=pool.busy,
+        wanted_workers=max(demand.wanted_workers(worker_slots), minimum),
+        workers=pool.workers,
+        waiting_jobs=round(demand.waiting),
+        due_jobs=round(demand.due),
+        held_jobs=demand.blocked.total(),
+        held_by=sorted(demand.blocked),
+        work_seconds=round(demand.work_s, 1),
+        lead_seconds=demand.lead_ms / 1000,
+        why=why,
+        expected_slots=round(demand.expected_slots),
+        minimum_workers=minimum,
+    )
 
 
 def _explain_demand(demand: SlotDemand, pool_by_queue: Mapping[str, str]) -> str:

@@ -121,9 +121,13 @@ async def submit_workflow_plans(
     queues = (plan.spec.queue for plan in plans if plan.has_job)
     key = read_key(queues)
     command = SubmitWorkflow(
-        request.name, plans, await stored_workflow_key(node, request.key or "", plans), *key,
-        timeout_ms=to_ms(request.timeout_seconds or 0), key_ttl_ms=_key_ttl_ms(node, request),
-    )  # fmt: skip
+        request.name,
+        plans,
+        await stored_workflow_key(node, request.key or "", plans),
+        *key,
+        timeout_ms=to_ms(request.timeout_seconds or 0),
+        key_ttl_ms=_key_ttl_ms(node, request),
+    )
     if request.logical_time is not None:
         logical = logical_time_of(request.logical_time)
         command = SubmitDatedWorkflow(**msgspec.structs.asdict(command), logical=logical)
@@ -195,10 +199,25 @@ async def _pruned_workflow_view(
     for step_id, job_id in results:
         spec = specs.get(step_id, command.steps[0].spec)
         output = output_json((await _output(node, job_id))[0] if job_id else None)
-        steps.append(wire.StepView(
-            step_id, spec.name, without_tenant(spec.queue), "completed", None, [], 0, None,
-            str(job_id) if job_id else None, None, None, output, None, [], None,
-        ))  # fmt: skip
+        steps.append(
+            wire.StepView(
+                id=step_id,
+                name=spec.name,
+                queue=without_tenant(spec.queue),
+                status="completed",
+                reason=None,
+                after=[],
+                needed=0,
+                each=None,
+                job_id=str(job_id) if job_id else None,
+                started_at=None,
+                finished_at=None,
+                output=output,
+                counts=None,
+                errors=[],
+                undo=None,
+            )
+        )
     message = "the workflow has finished, and only the results of its final steps are kept"
     head = (str(workflow_id), request.name, request.key, status, message)
     return wire.WorkflowView(*head, created_at=None, deadline=None, finished_at=None, steps=steps)
@@ -544,26 +563,38 @@ def _edge_view(edge: EdgeView) -> wire.EdgeView:
 def render_step(step: StepView, reason: str | None, output: msgspec.Raw) -> wire.StepView:
     counts = step.counts
     return wire.StepView(
-        step.id,
-        step.task,
-        without_tenant(step.queue),
-        step.status,
-        reason,
-        [_edge_view(edge) for edge in step.after],
-        step.join,
-        step.each or None,
-        str(step.job_id) if step.job_id else None,
-        time_field(step.started_ms),
-        time_field(step.ended_ms),
-        output,
-        wire.ItemCounts(
-            counts.total, counts.completed, counts.failed, counts.open,
-            counts.total - counts.completed - counts.failed - counts.open - counts.cancelled,
-            counts.cancelled,
-        ) if counts is not None else None,
-        [wire.ItemError(str(job_id), visible_cause(text)) for job_id, text in step.errors],
-        wire.UndoView(step.undo, str(step.undo_job_id or "")) if step.undo else None,
-        marked=step.marked, reruns=step.reruns, handles_failure=step.handles_failure,
-        teardown_of=step.teardown_of, sent_by=step.sent_by or None,
+        id=step.id,
+        name=step.task,
+        queue=without_tenant(step.queue),
+        status=step.status,
+        reason=reason,
+        after=[_edge_view(edge) for edge in step.after],
+        needed=step.join,
+        each=step.each or None,
+        job_id=str(step.job_id) if step.job_id else None,
+        started_at=time_field(step.started_ms),
+        finished_at=time_field(step.ended_ms),
+        output=output,
+        counts=wire.ItemCounts(
+            total=counts.total,
+            completed=counts.completed,
+            failed=counts.failed,
+            running=counts.open,
+            waiting=counts.total
+            - counts.completed
+            - counts.failed
+            - counts.open
+            - counts.cancelled,
+            cancelled=counts.cancelled,
+        )
+        if counts is not None
+        else None,
+        errors=[wire.ItemError(str(job_id), visible_cause(text)) for job_id, text in step.errors],
+        undo=wire.UndoView(step.undo, str(step.undo_job_id or "")) if step.undo else None,
+        marked=step.marked,
+        reruns=step.reruns,
+        handles_failure=step.handles_failure,
+        teardown_of=step.teardown_of,
+        sent_by=step.sent_by or None,
         on_workflow_failure=step.on_workflow_failure,
-    )  # fmt: skip
+    )

@@ -62,10 +62,12 @@ def rebuild_request(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
     )
     if (logical := getattr(command, "logical", None)) is not None:
         request["logical_time"] = _nonempty(
-            nominal_at=time_text(logical.nominal_ms), interval_start=time_text(logical.start_ms),
-            timezone=logical.timezone, schedule_id=logical.schedule_id,
+            nominal_at=time_text(logical.nominal_ms),
+            interval_start=time_text(logical.start_ms),
+            timezone=logical.timezone,
+            schedule_id=logical.schedule_id,
             start_timezone=logical.start_timezone,
-        )  # fmt: skip
+        )
     try:
         decoded = decoders.decode(msgspec.json.encode(request), type=WorkflowRequest)
         rebuilt_plans = run_to_end(
@@ -93,9 +95,12 @@ def _comparable(plans: Sequence[StepPlan], decrypt: Decrypt) -> list[StepPlan]:
 
     def callback(stored: Callback | None) -> Callback | None:
         return stored and replace(
-            stored, spec=_without_creator(stored.spec), opening=plain(stored.opening),
-            on_success=callback(stored.on_success), on_failure=callback(stored.on_failure),
-        )  # fmt: skip
+            stored,
+            spec=_without_creator(stored.spec),
+            opening=plain(stored.opening),
+            on_success=callback(stored.on_success),
+            on_failure=callback(stored.on_failure),
+        )
 
     return [
         replace(

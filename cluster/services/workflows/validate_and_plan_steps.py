@@ -369,11 +369,15 @@ def _wait_plan(
     until_ms = 0 if wait.until is None else max(to_epoch_ms(wait.until, "/wait_for/until"), 1)
     limit_ms = to_ms(wait.timeout_seconds or wait.seconds or 0)
     return StepPlan(
-        request.id, JobSpec("wait_for", queue), (b"",), (),
+        request.id,
+        JobSpec("wait_for", queue),
+        (b"",),
+        (),
         *_edges_and_join(request, after, index_by_id),
-        wait=Wait(event, limit_ms, until_ms, wait.consume), handles_failure=request.handles_failure,
+        wait=Wait(event, limit_ms, until_ms, wait.consume),
+        handles_failure=request.handles_failure,
         needs_new_event=wait.new_only,
-    )  # fmt: skip
+    )
 
 
 def _default_payload(after: list[AfterRequest], has_item: bool, names: Mapping[str, str]) -> bytes:
@@ -573,9 +577,15 @@ def _nested_steps(
     with_dependents = _followed_ids(inner)
     leaf_ids = [step.id for step in inner if step.id not in with_dependents]
     references = [b'{"$output":"%b%b"}' % (prefix.encode(), end.encode()) for end in leaf_ids]
-    payload = references[0] if len(references) == 1 else b"{%b}" % b",".join(
-        b'"%b":%b' % (end.encode(), text) for end, text in zip(leaf_ids, references, strict=True)
-    )  # fmt: skip
+    payload = (
+        references[0]
+        if len(references) == 1
+        else b"{%b}"
+        % b",".join(
+            b'"%b":%b' % (end.encode(), text)
+            for end, text in zip(leaf_ids, references, strict=True)
+        )
+    )
     step = StepRequest(
         id=sub_workflow.id,
         name="workflow",

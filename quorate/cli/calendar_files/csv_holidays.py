@@ -290,7 +290,7 @@ def read_date(text: str) -> Written | None:
     else:
         return None
     clock = read_clock(match["time"]) if match["time"] else None
-    return Written(text, year, first, second, order, clock)  # type: ignore[arg-type]
+    return Written(text=text, year=year, first=first, second=second, order=order, clock=clock)  # type: ignore[arg-type]
 
 
 def _year(text: str) -> int:

@@ -11,9 +11,15 @@ from ..options import command, option, with_client
 from ..output import complain, money, print_csv, print_lines, print_rows, wants_json
 
 COLUMNS = (
-    "name", "completed", "failed", "success_rate", "worker_seconds", "median_seconds",
-    "p95_seconds", "wait_seconds",
-)  # fmt: skip
+    "name",
+    "completed",
+    "failed",
+    "success_rate",
+    "worker_seconds",
+    "median_seconds",
+    "p95_seconds",
+    "wait_seconds",
+)
 
 MONEY = {
     "cost": "cost_micros",

@@ -15,9 +15,16 @@ lazy from ...wire.parsing.pool_minimum_schedule import parse_pool_minimums
 lazy from .autoscaler import PoolResizer, ResizeCommand, ScalingLimits
 
 COLUMNS = (
-    "pool", "wanted_workers", "workers", "wanted_slots", "present_slots", "busy_slots", "cpu",
-    "memory", "why",
-)  # fmt: skip
+    "pool",
+    "wanted_workers",
+    "workers",
+    "wanted_slots",
+    "present_slots",
+    "busy_slots",
+    "cpu",
+    "memory",
+    "why",
+)
 EVERY_SECONDS = 5.0
 
 
@@ -124,13 +131,25 @@ def run_actuator(args: argparse.Namespace) -> int:
         raise UsageError(str(error)) from None
     if any(period.workers > args.max for period in minimums.periods):
         raise UsageError(f"--min-at asks for more workers than --max allows ({args.max})")
-    bounds = ScalingLimits(args.min, args.max, args.step, args.calm, minimums, args.cpu_target)
+    bounds = ScalingLimits(
+        minimum=args.min,
+        maximum=args.max,
+        step=args.step,
+        calm_seconds=args.calm,
+        minimums=minimums,
+        cpu_target=args.cpu_target,
+    )
 
     async def work(client: Client) -> None:
         actuator = PoolResizer(
-            client, resize_command, bounds, args.pool or (),
-            target_seconds=args.target, worker_slots=args.worker_slots, every_seconds=args.every,
-        )  # fmt: skip
+            client,
+            resize_command,
+            bounds,
+            args.pool or (),
+            target_seconds=args.target,
+            worker_slots=args.worker_slots,
+            every_seconds=args.every,
+        )
         actuator_task = asyncio.ensure_future(actuator.run())
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, actuator_task.cancel)
         with suppress(asyncio.CancelledError):

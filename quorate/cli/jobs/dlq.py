@@ -95,9 +95,12 @@ def add(verbs: Subparsers) -> None:
 async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate dlq list`."""
     filters = {
-        "queue": args.queue, "name": args.name, "error": args.error, "group": args.group,
+        "queue": args.queue,
+        "name": args.name,
+        "error": args.error,
+        "group": args.group,
         "metadata": args.metadata,
-    }  # fmt: skip
+    }
     items = await fetch_first(client, "/v1/dlq", filters, args.limit)
     return table_printer(items, COLUMNS)
 

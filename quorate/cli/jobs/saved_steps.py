@@ -81,10 +81,14 @@ def _step_row(step: SavedStep) -> dict[str, Any]:
     at = step.due_at or step.ended_at
     when = None if at is None else f"{'until ' * has_due_time}{at:%Y-%m-%d %H:%M:%S}Z"
     return {
-        "name": name_text(step.name), "kind": step.kind, "status": step.status, "when": when,
+        "name": name_text(step.name),
+        "kind": step.kind,
+        "status": step.status,
+        "when": when,
         "took": None if step.status == "waiting" else f"{step.seconds:.3g}s",
-        "attempt": step.attempt or None, "result": step.event or step.result,
-    }  # fmt: skip
+        "attempt": step.attempt or None,
+        "result": step.event or step.result,
+    }
 
 
 def retry_from(args: Namespace, step: str) -> int:

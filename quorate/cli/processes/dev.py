@@ -30,10 +30,14 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="how many nodes to start (default: 3) [QUORATE_DEV_NODES]",
     )
     option(
-        parser, "--cells", scope="dev", type=int, default=1,
+        parser,
+        "--cells",
+        scope="dev",
+        type=int,
+        default=1,
         help="how many cells to start; each is a cluster, and they share API keys and one "
         "address (default: 1)",
-    )  # fmt: skip
+    )
     option(parser, "--workers", type=int, default=2, help="how many workers to start (default: 2)")
     option(parser, "--slots", type=int, help="how many jobs each worker runs at once (default: 16)")
     option(parser, "--queues", help="queues of the workers, separated by commas")

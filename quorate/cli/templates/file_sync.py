@@ -166,9 +166,12 @@ async def _store(
     if_version: int | None,
 ) -> None:
     view = await client.templates.set(
-        step.name, **msgspec.json.decode(content), reason=args.reason, draft=args.draft,
+        step.name,
+        **msgspec.json.decode(content),
+        reason=args.reason,
+        draft=args.draft,
         if_version=if_version,
-    )  # fmt: skip
+    )
     if args.draft:
         outcome = f"has version {view.version} as a draft; version {view.active_version} is active"
     elif step.does == "same":
@@ -312,9 +315,12 @@ async def compute_plan(
         if diff.before == diff.after != 0 or (is_draft and diff.after):
             action = "same"
         return TemplateChange(
-            does=action, active_version=diff.active_version, version=diff.after,
-            changes=diff.changes if diff.before else [], **details,
-        )  # fmt: skip
+            does=action,
+            active_version=diff.active_version,
+            version=diff.after,
+            changes=diff.changes if diff.before else [],
+            **details,
+        )
 
     steps = list(await asyncio.gather(*map(plan_one, filed)))
     if prunes:
@@ -393,8 +399,9 @@ def seen_versions(path: str, steps: Sequence[TemplateChange]) -> Mapping[str, in
             continue
         saved = saved_by_name.get(step.name)
         if saved is None or (saved.digest, saved.does == "deleted") != (
-            step.digest, step.does == "deleted",
-        ):  # fmt: skip
+            step.digest,
+            step.does == "deleted",
+        ):
             raise UsageError(f"template {step.name} differs from the plan in {path}: plan again")
         if saved.active_version != step.active_version:
             raise UsageError(

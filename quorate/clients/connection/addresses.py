@@ -125,9 +125,10 @@ class NodeAddresses:
         TwoClustersError."""
         known, first = self.identity, reports[0]
         candidates = [
-            each for each in reports
+            each
+            for each in reports
             if each.identity.id == first.identity.id or _are_rivals(each.identity, first.identity)
-        ]  # fmt: skip
+        ]
 
         def rank(report: NodeReport) -> tuple[int, bool, bool]:
             is_known = known is not None and report.identity.id == known.id

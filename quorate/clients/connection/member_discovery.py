@@ -239,9 +239,12 @@ class _DiscoveryLoop:
         generation = reported.generation
         if (report := _report_of(node, reported)) is not None:
             node, _, generation, members = await chosen_report(
-                addresses, self._get, report, in_parallel=self._in_parallel,
+                addresses,
+                self._get,
+                report,
+                in_parallel=self._in_parallel,
                 is_news=reported.epoch != self._epoch,
-            )  # fmt: skip
+            )
         if not addresses.learn_of_generation(generation, members, node, time.monotonic()):
             raise ValueError(
                 f"the member list of the node {node} is ignored, because the node belongs to a "

@@ -60,10 +60,20 @@ class Alerts(Listable[AlertView], Readable[AlertView], Deletable[AlertView]):
             names = [escalate_to] if isinstance(escalate_to, str) else [*escalate_to]
             escalation = EscalationRequest(to_seconds(escalate_after), names)
         body = AlertRequest(
-            watch, limit, queue, task, schedule,  # type: ignore[arg-type]  # the server judges
-            None if window is None else to_seconds(window), to_seconds(lasting), to_seconds(quiet),
-            [*notify], note, checkin, escalation, problem,
-        )  # fmt: skip
+            watch=watch,
+            limit=limit,
+            queue=queue,
+            task=task,
+            schedule=schedule,  # type: ignore[arg-type]  # the server judges
+            window_seconds=None if window is None else to_seconds(window),
+            for_seconds=to_seconds(lasting),
+            quiet_seconds=to_seconds(quiet),
+            notify=[*notify],
+            note=note,
+            checkin=checkin,
+            escalation=escalation,
+            problem=problem,
+        )
         return await self._put(name, body)
 
     async def incidents(self) -> AsyncIterator[IncidentView]:

@@ -85,7 +85,14 @@ class Calendars(Readable[CalendarView], Deletable[CalendarView]):
     ) -> CalendarView:
         """Imports a country's public holidays or a stock exchange's closing days. Creates the
         calendar if necessary, and keeps its other days unless `replace` is set."""
-        body = ImportRequest(name, list(years), country, subdivision, exchange, replace)
+        body = ImportRequest(
+            name=name,
+            years=list(years),
+            country=country,
+            subdivision=subdivision,
+            exchange=exchange,
+            replace=replace,
+        )
         return await self._request(
             CalendarView, "POST", "/v1/calendars/import", body, replayable=False
         )

@@ -444,9 +444,13 @@ class Jobs(Erasable[JobView]):
         seconds = ATTEMPT_TIMEOUT_SECONDS if verb == "status" else bulk_timeout_seconds(id_list)
         is_replayable = verb == "status" or (verb == "cancel" and id_list is not None)
         response = await self._transport.request(
-            "POST", f"/v1/jobs/{verb}", body, params=params, replayable=is_replayable,
+            "POST",
+            f"/v1/jobs/{verb}",
+            body,
+            params=params,
+            replayable=is_replayable,
             answer_seconds=seconds,
-        )  # fmt: skip
+        )
         answer = read(response.body, BulkAnswer, "GET" if verb == "status" else "POST")
         items = answer.items
         if verb == "cancel" and response.is_repeated and id_list is not None:

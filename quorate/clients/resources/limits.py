@@ -56,16 +56,16 @@ class Limits(Pageable[LimitView]):
                 "none" removes the override.
         """
         body = LimitRequest(
-            concurrency,
-            rate,
-            burst,
-            weight,
-            breaker,
-            probe_seconds,
-            adaptive,
-            budget,
-            timezone,
-            when_spent,
+            concurrency=concurrency,
+            rate=rate,
+            burst=burst,
+            weight=weight,
+            breaker=breaker,
+            probe_seconds=probe_seconds,
+            adaptive=adaptive,
+            budget=budget,
+            timezone=timezone,
+            when_spent=when_spent,
         )
         return await self._request(LimitView, "PUT", _path(key, value), body)
 

@@ -59,11 +59,20 @@ class Queues(Pageable[QueueView], Readable[QueueView]):
         """
         ranges = windows if windows is UNSET or windows is None else time_range_fields(windows)
         body = QueueChange(
-            paused=_none_to_unset(paused), note=_none_to_unset(note), jobs_max=jobs_max,
+            paused=_none_to_unset(paused),
+            note=_none_to_unset(note),
+            jobs_max=jobs_max,
             concurrency=concurrency,
-            rate=rate, burst=burst, fair_by=fair_by, weight=weight, aging_seconds=aging_seconds,
-            by_deadline=by_deadline, sticky_by=sticky_by, windows=ranges, timezone=timezone,
-        )  # fmt: skip
+            rate=rate,
+            burst=burst,
+            fair_by=fair_by,
+            weight=weight,
+            aging_seconds=aging_seconds,
+            by_deadline=by_deadline,
+            sticky_by=sticky_by,
+            windows=ranges,
+            timezone=timezone,
+        )
         return await self._request(
             QueueView, "PATCH", self._item_path(name), body, headers=_chosen_cell(self._transport)
         )
@@ -128,10 +137,15 @@ class TaskNames(Listable[TaskNameView], Readable[TaskNameView]):
                 again, between 1 and `concurrency`.
         """
         body = NameChange(
-            paused=_none_to_unset(paused), note=_none_to_unset(note), concurrency=concurrency,
-            rate=rate, burst=burst, breaker=breaker, probe_seconds=probe_seconds,
+            paused=_none_to_unset(paused),
+            note=_none_to_unset(note),
+            concurrency=concurrency,
+            rate=rate,
+            burst=burst,
+            breaker=breaker,
+            probe_seconds=probe_seconds,
             adaptive=_none_to_unset(adaptive),
-        )  # fmt: skip
+        )
         return await self._request(
             TaskNameView,
             "PATCH",

@@ -66,9 +66,15 @@ class Templates(CrudResource[TemplateView]):
         """Stores a new version of a template and activates it, unless it is a `draft`. In the
         definition, `{"$param": "day"}` stands for the value of the parameter `day`."""
         fields = {
-            "job": job, "schedule": schedule, "workflow": workflow, "parameters": parameters,
-            "description": description, "reason": reason, "draft": draft, "if_version": if_version,
-        }  # fmt: skip
+            "job": job,
+            "schedule": schedule,
+            "workflow": workflow,
+            "parameters": parameters,
+            "description": description,
+            "reason": reason,
+            "draft": draft,
+            "if_version": if_version,
+        }
         return await self._put(name, {k: v for k, v in fields.items() if v is not None})
 
     async def _put(self, name: str, body: object) -> TemplateView:
@@ -141,9 +147,14 @@ class Templates(CrudResource[TemplateView]):
         elif if_version is None:
             if_version = (await self.get(name)).active_version or None
         return await self.activate(
-            name, version, reason=reason, if_version=if_version, pending=pending,
-            replay_failed=replay_failed, confirm=confirm,
-        )  # fmt: skip
+            name,
+            version,
+            reason=reason,
+            if_version=if_version,
+            pending=pending,
+            replay_failed=replay_failed,
+            confirm=confirm,
+        )
 
     async def delete(self, name: str, *, if_version: int | None = None) -> None:
         """Deletes a template. Jobs, schedules and workflows created from it remain."""
@@ -172,18 +183,25 @@ class Templates(CrudResource[TemplateView]):
             Conflict: The replay needs a confirmation, or another version was activated before all
                 jobs were updated.
         """
-        body = ActivateRequest(version, reason, if_version, pending, replay_failed, confirm)
+        body = ActivateRequest(
+            version=version,
+            reason=reason,
+            if_version=if_version,
+            pending=pending,
+            replay_failed=replay_failed,
+            confirm=confirm,
+        )
         total = part = warned(await self._activate(name, body), dry_run=False)
         if confirm is not None and total.preview is not None and total.preview.needs_confirmation:
             confirm = YES  # The accepted preview has covered the jobs of all requests.
         while part.more:
             next_request = ActivateRequest(
-                total.version,
-                reason,
-                total.version,
-                pending,
-                replay_failed,
-                confirm if confirm == YES else None,
+                version=total.version,
+                reason=reason,
+                if_version=total.version,
+                pending=pending,
+                replay_failed=replay_failed,
+                confirm=confirm if confirm == YES else None,
             )
             part = await self._activate(name, next_request)
             total = add_activation_counts(total, part)
@@ -191,9 +209,12 @@ class Templates(CrudResource[TemplateView]):
 
     async def _activate(self, name: str, body: ActivateRequest) -> ActivatedTemplate:
         return await self._request(
-            ActivatedTemplate, "POST", self._item_path(name, "activate"), body,
+            ActivatedTemplate,
+            "POST",
+            self._item_path(name, "activate"),
+            body,
             answer_seconds=ACTIVATION_SECONDS,
-        )  # fmt: skip
+        )
 
     async def tag(self, name: str, tag: str, version: int | str) -> TemplateView:
         """Points a tag at a version. A tagged version is never pruned."""
@@ -234,9 +255,12 @@ class Templates(CrudResource[TemplateView]):
         """Fills in the template and submits it. Returns a `Handle` for a job, a `Run` for a
         workflow, or a `ScheduleView` for a schedule."""
         body = FillRequest(
-            self._with_items(dict(parameters or {})), version, key, run_at,
+            self._with_items(dict(parameters or {})),
+            version,
+            key,
+            run_at,
             None if delay is None else to_seconds(delay),
-        )  # fmt: skip
+        )
         path = self._item_path(name, "submit")
         with as_replay(is_replaying()):
             response = await self._transport.request(

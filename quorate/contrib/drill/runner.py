@@ -34,9 +34,12 @@ PROBLEMS = (QuorateError, OSError, TimeoutError)
 
 
 async def execute_drill(
-    kind: type[Drill], client: Client, options: Options, print_progress: ProgressPrinter,
+    kind: type[Drill],
+    client: Client,
+    options: Options,
+    print_progress: ProgressPrinter,
     began: Callable[[DrillContext], None] = lambda context: None,
-) -> DrillReport:  # fmt: skip
+) -> DrillReport:
     """Runs a drill and returns its report.
 
     The callback `began` receives the `DrillContext`, through which the caller can abort the drill.
@@ -47,7 +50,15 @@ async def execute_drill(
     if cell := await pin_to_cell(client):
         report.notes.append(f"This drill covers only the cell {cell}.")
     with tempfile.TemporaryDirectory(prefix=f"quorate-{queue}-") as folder:
-        context = DrillContext(client, options, queue, Path(folder), report, print_progress, cell)
+        context = DrillContext(
+            client=client,
+            options=options,
+            queue=queue,
+            folder=Path(folder),
+            report=report,
+            print_progress=print_progress,
+            cell=cell,
+        )
         began(context)
         await context.find_nodes()
         drill = kind(context)  # Create it first, so that a failure leaves no announcement.

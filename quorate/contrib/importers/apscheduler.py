@@ -142,11 +142,13 @@ def _task_name(state: Mapping[str, Any]) -> str:
 def _body(state: Mapping[str, Any], function: Callable[..., Any] | None) -> dict[str, Any]:
     is_new = function is not None
     body: dict[str, Any] = {
-        "name": _task_name(state), **_timing(state["trigger"], is_new=is_new), "max_retries": 0,
+        "name": _task_name(state),
+        **_timing(state["trigger"], is_new=is_new),
+        "max_retries": 0,
         "timeout_seconds": WEEK_SECONDS,
         "overlap": "skip" if state.get("max_instances", 1) == 1 else "allow_all",
         "catchup": "one" if state.get("coalesce", True) else "all",
-    }  # fmt: skip
+    }
     if grace := state.get("misfire_grace_time"):
         body["catchup_window_seconds"] = float(grace)
     if state.get("next_run_time") is None:

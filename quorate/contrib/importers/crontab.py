@@ -164,11 +164,16 @@ class _Reader:
                 "the command: remove the extra fields, or use `quorate schedules apply --cron`"
             )
         body: dict[str, Any] = {
-            "name": "command", **_timing(time_fields), "timezone": self._variables.get("CRON_TZ")
-            or self._timezone, "overlap": "allow_all", "catchup": "skip", "max_retries": 0,
-            "timeout_seconds": WEEK_SECONDS, "queue_timeout_seconds": _queue_timeout(time_fields),
+            "name": "command",
+            **_timing(time_fields),
+            "timezone": self._variables.get("CRON_TZ") or self._timezone,
+            "overlap": "allow_all",
+            "catchup": "skip",
+            "max_retries": 0,
+            "timeout_seconds": WEEK_SECONDS,
+            "queue_timeout_seconds": _queue_timeout(time_fields),
             "tags": description_tags(" ".join(self._comment)),
-        }  # fmt: skip
+        }
         if self._has_user_column:
             user, rest = _split_user(rest)
             assumptions += self._apply_user(body, user)
@@ -183,10 +188,12 @@ class _Reader:
             body["overlap"] = "skip"
         body["payload"], payload_notes = self._payload(rest)
         return PlannedSchedule(
-            line=number, text=line, body=body,
+            line=number,
+            text=line,
+            body=body,
             assumptions=[*assumptions, *payload_notes, *self._apply_variables(body)],
             mails=self._variables.get("MAILTO") != "",  # By default cron mails the user.
-        )  # fmt: skip
+        )
 
     def _apply_user(self, body: dict[str, Any], user: str) -> list[str]:
         if self._as_worker:

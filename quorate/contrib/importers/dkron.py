@@ -93,9 +93,11 @@ def _plan_job(
 ) -> PlannedSchedule:
     assumptions: list[str] = []
     body: dict[str, Any] = {
-        **_job_definition(job, assumptions), **_timing(job, timezone, assumptions),
-        "catchup": "skip", "overlap": _overlap(job),
-    }  # fmt: skip
+        **_job_definition(job, assumptions),
+        **_timing(job, timezone, assumptions),
+        "catchup": "skip",
+        "overlap": _overlap(job),
+    }
     if _flag(job, "disabled"):
         body |= SWITCHED_OFF
     for field, name in (("starts_at", "start_at"), ("expires_at", "end_at")):
@@ -113,10 +115,13 @@ def _plan_job(
     if owner := job.get("owner_email"):
         assumptions.append(f"{owner} gets no mail: --notify CHANNEL creates an alert for failures")
     return PlannedSchedule(
-        line=line_of(job), text=_describe_job(job), name=str(job["name"]), body=body,
+        line=line_of(job),
+        text=_describe_job(job),
+        name=str(job["name"]),
+        body=body,
         assumptions=assumptions,
         mails=bool(owner),
-    )  # fmt: skip
+    )
 
 
 def _flag(job: Mapping[str, Any], name: str) -> bool:
@@ -208,9 +213,12 @@ def _job_definition(job: Mapping[str, Any], assumptions: list[str]) -> dict[str,
     if config.get("mem_limit"):
         assumptions.append(f"mem_limit={config['mem_limit']} is dropped")
     body: dict[str, Any] = {
-        "name": name, "payload": payload, "max_retries": int(retries),
-        "timeout_seconds": seconds, "tags": description_tags(str(job.get("displayname") or "")),
-    }  # fmt: skip
+        "name": name,
+        "payload": payload,
+        "max_retries": int(retries),
+        "timeout_seconds": seconds,
+        "tags": description_tags(str(job.get("displayname") or "")),
+    }
     labels, counts = {}, []
     for label, value in (job.get("tags") or {}).items():
         text, colon, count = str(value).rpartition(":")

@@ -149,10 +149,13 @@ def _body(value: Mapping[str, Any], timezone: str, assumptions: list[str]) -> di
     total = job.get("activeDeadlineSeconds")
     limits = (total, job["template"]["spec"].get("activeDeadlineSeconds"))
     body: dict[str, Any] = {
-        **_timing(value, timezone, assumptions), "overlap": OVERLAPS[policy], "catchup": "one",
-        "max_retries": min(retries, RETRIES_MAX), "retry": RETRY,
+        **_timing(value, timezone, assumptions),
+        "overlap": OVERLAPS[policy],
+        "catchup": "one",
+        "max_retries": min(retries, RETRIES_MAX),
+        "retry": RETRY,
         "timeout_seconds": float(min(filter(None, limits), default=WEEK_SECONDS)),
-    }  # fmt: skip
+    }
     if not isinstance(spec.get("suspend") or False, bool):
         raise UnsupportedEntry(
             f"the CronJob's field suspend is {spec['suspend']!r}: write true or false without "

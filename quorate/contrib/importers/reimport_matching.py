@@ -117,10 +117,13 @@ def plan_actions(
         body = {**entry.body, "tags": [*(entry.body.get("tags") or ()), tag, fingerprint]}
         if before := matches.get(index):
             step = ImportAction(
-                does="keep" if fingerprint in before.tags else "change", id=before.schedule_id,
-                planned=entry, body=body, before=before,
+                does="keep" if fingerprint in before.tags else "change",
+                id=before.schedule_id,
+                planned=entry,
+                body=body,
+                before=before,
                 changes=_changes(before, fingerprint, body),
-            )  # fmt: skip
+            )
         else:
             step = ImportAction(
                 does="create", id=_new_id(entry, source, used_ids), planned=entry, body=body

@@ -58,9 +58,22 @@ class _OpenTelemetry(Watcher):
             unit="s",
             description="How long attempts of jobs take.",
             explicit_bucket_boundaries_advisory=[
-                0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 60, 300, 1800,
+                0.005,
+                0.01,
+                0.025,
+                0.05,
+                0.1,
+                0.25,
+                0.5,
+                1,
+                2.5,
+                5,
+                10,
+                60,
+                300,
+                1800,
             ],
-        )  # fmt: skip
+        )
 
     def traceparent(self) -> str:
         carrier: dict[str, str] = {}

@@ -25,9 +25,12 @@ def add(parser: argparse.ArgumentParser) -> None:
     command(parser, run)
     option(parser, "--write", action="store_true", help="also offer tools that change the cluster")
     option(
-        parser, "--all", scope="mcp", action="store_true",
+        parser,
+        "--all",
+        scope="mcp",
+        action="store_true",
         help="list a tool for every API operation, not only the common ones",
-    )  # fmt: skip
+    )
 
 
 def run(args: argparse.Namespace) -> int:
@@ -91,13 +94,13 @@ def _operation(
     schema = {"type": "object", "properties": properties, "required": required}
     path_parameters = frozenset(each["name"] for each in parameters if each["in"] == "path")
     return Operation(
-        name,
-        method,
-        path,
-        summary,
-        path_parameters,
-        body is not None,
-        _with_definitions(schema, schemas),
+        name=name,
+        method=method,
+        path=path,
+        summary=summary,
+        places=path_parameters,
+        body=body is not None,
+        schema=_with_definitions(schema, schemas),
     )
 
 
@@ -200,9 +203,12 @@ async def serve(client: Client, *, writes: bool, lists_all: bool = False) -> Non
         return types.CallToolResult(content=[*content], is_error=is_error)
 
     server: Server[Any] = Server(
-        "quorate", version=__version__, instructions=INSTRUCTIONS,
-        on_list_tools=list_tools, on_call_tool=call_tool,
-    )  # fmt: skip
+        "quorate",
+        version=__version__,
+        instructions=INSTRUCTIONS,
+        on_list_tools=list_tools,
+        on_call_tool=call_tool,
+    )
     async with stdio_server() as (read_stream, write_stream):
         await server.run(read_stream, write_stream, server.create_initialization_options())
 

@@ -29,13 +29,14 @@ def add(group: argparse.ArgumentParser) -> None:
         help="the database's SQL dialect; use mysql for MariaDB",
     )
     relay = subcommands.add(
-        "relay", run_relay, "run a relay, which submits committed jobs to the cluster",
+        "relay",
+        run_relay,
+        "run a relay, which submits committed jobs to the cluster",
         ["--nodes", "--key-file"],
-    )  # fmt: skip
+    )
     listing = subcommands.add(
-        "list", run_list, "list refused jobs with their reasons, then waiting jobs",
-        ["--json"],
-    )  # fmt: skip
+        "list", run_list, "list refused jobs with their reasons, then waiting jobs", ["--json"]
+    )
     option(
         listing,
         "--limit",

@@ -424,9 +424,11 @@ class RowClaimer:
                 self._execute(
                     f"UPDATE {TABLE} SET batch = {placeholder}, error = {placeholder} "
                     f"WHERE batch = {placeholder} AND id = {placeholder}",
-                    ordering_key_of(row.job).refused, _storable(outcome.refused[row.id]),
-                    claim.batch, row.id,
-                )  # fmt: skip
+                    ordering_key_of(row.job).refused,
+                    _storable(outcome.refused[row.id]),
+                    claim.batch,
+                    row.id,
+                )
         if outcome.again:
             self._execute(
                 f"UPDATE {TABLE} SET batch = '', claimed_at = NULL "

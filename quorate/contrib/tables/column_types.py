@@ -325,9 +325,15 @@ def _date(value: Any, kind: ColumnKind) -> date:
 
 
 _BOOLEANS = {
-    "true": True, "false": False, "t": True, "f": False, "1": True, "0": False,
-    "yes": True, "no": False,
-}  # fmt: skip
+    "true": True,
+    "false": False,
+    "t": True,
+    "f": False,
+    "1": True,
+    "0": False,
+    "yes": True,
+    "no": False,
+}
 
 
 def _boolean(value: Any, kind: ColumnKind) -> bool:

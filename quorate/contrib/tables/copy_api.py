@@ -102,7 +102,13 @@ def copy(
                 load.count(count)
                 return load.loaded()
             rows = RowConverter(
-                reader.columns, table.store, table.fit, transform, transform_batch, kinds, order.key
+                source=reader.columns,
+                store=table.store,
+                fit=table.fit,
+                transform=transform,
+                transform_batch=transform_batch,
+                kinds=kinds,
+                key=order.key,
             )
             if retry_rejected and progress.cursor:
                 load.retry_rejected(rows)

@@ -456,7 +456,9 @@ def _detect(file: CSV, path: Path) -> tuple[_Shape, str]:
         return _Shape(path, delimiter, skip, False, file.names), sample
     names = _header(rows)
     optional = "" if rows[0].texts[-1] else names[-1]
-    return _Shape(path, delimiter, skip, True, names, optional), sample
+    return _Shape(
+        path=path, delimiter=delimiter, skip=skip, has_header=True, names=names, optional=optional
+    ), sample
 
 
 def _sample_records(sample: str, delimiter: str, first_line: int) -> list[CsvRecord]:

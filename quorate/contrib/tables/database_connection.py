@@ -216,9 +216,13 @@ class SQLiteConnection(SqlConnection):
         super().__init__(connection)
         connection.execute("PRAGMA busy_timeout = 30000")
         self.row_errors = (
-            sqlite3.IntegrityError, sqlite3.DataError, sqlite3.InterfaceError,
-            sqlite3.ProgrammingError, OverflowError, UnicodeError,
-        )  # fmt: skip
+            sqlite3.IntegrityError,
+            sqlite3.DataError,
+            sqlite3.InterfaceError,
+            sqlite3.ProgrammingError,
+            OverflowError,
+            UnicodeError,
+        )
         self.conflicts = ()  # BEGIN IMMEDIATE waits for other writers.
 
     def type_of(self, kind: ColumnKind) -> str:
@@ -259,9 +263,12 @@ class SQLiteConnection(SqlConnection):
     def _affinity(type_name: str) -> str:
         """Apply SQLite's rules for the conversion that a column performs on what it stores."""
         rules = (
-            ("int", "numeric"), ("char|clob|text", "text"), ("blob|^$", "none"),
-            ("real|floa|doub", "real"), ("", "numeric"),
-        )  # fmt: skip
+            ("int", "numeric"),
+            ("char|clob|text", "text"),
+            ("blob|^$", "none"),
+            ("real|floa|doub", "real"),
+            ("", "numeric"),
+        )
         return next(name for pattern, name in rules if re.search(pattern, type_name.lower()))
 
     def target_columns(self, table: str) -> list[Column]:
@@ -374,15 +381,19 @@ class DuckDBConnection(SqlConnection):
     # Arrow would make loads a third faster, but needs a package twice as large as DuckDB.
     # These kinds are sent as another type, because DuckDB casts whole columns faster than values.
     SENT_AS: ClassVar = {
-        "json": "VARCHAR", "boolean": "BIGINT", "other": "VARCHAR", "verbatim": "VARCHAR",
+        "json": "VARCHAR",
+        "boolean": "BIGINT",
+        "other": "VARCHAR",
+        "verbatim": "VARCHAR",
         "nested": "VARCHAR",
-    }  # fmt: skip
+    }
     # The types for which `kind_of` is too generous.
     KINDS: ClassVar = {
-        "FLOAT": ColumnKind("single"), "BIGNUM": ColumnKind("decimal", 1000),
+        "FLOAT": ColumnKind("single"),
+        "BIGNUM": ColumnKind("decimal", 1000),
         "TIMESTAMP_S": ColumnKind("timestamp", fraction=0),
         "TIMESTAMP_MS": ColumnKind("timestamp", fraction=3),
-    }  # fmt: skip
+    }
     NESTED = re.compile(r".*\]|(STRUCT|MAP|UNION|TUPLE)\(.*|VARIANT", re.DOTALL)
 
     def __init__(self, connection: Any) -> None:
@@ -393,8 +404,11 @@ class DuckDBConnection(SqlConnection):
         # Otherwise a Python variable could be mistaken for a missing table of the same name.
         connection.execute("SET python_enable_replacements = false")
         self.row_errors = (
-            duckdb.DataError, duckdb.IntegrityError, duckdb.InvalidInputException, UnicodeError,
-        )  # fmt: skip
+            duckdb.DataError,
+            duckdb.IntegrityError,
+            duckdb.InvalidInputException,
+            UnicodeError,
+        )
         self.conflicts = (duckdb.TransactionException,)
         self._appenders: dict[Any, Any] = {}
 
@@ -535,9 +549,11 @@ class PostgreSQLConnection(SqlConnection):
     begins = f"BEGIN ISOLATION LEVEL READ COMMITTED; {SETTINGS}"
     NAME_BYTES = 63
     WIDER = (
-        ("money", "numeric"), ('name|"char"', "text"), (r"interval[ (].*", "interval"),
+        ("money", "numeric"),
+        ('name|"char"', "text"),
+        (r"interval[ (].*", "interval"),
         (r"time\(\d\) with time zone", "timetz"),
-    )  # fmt: skip
+    )
     # The built-in types that Python handles, by their name in pg_type.
     KINDS: ClassVar = {
         "int2": "integer", "int4": "integer", "int8": "integer", "numeric": "decimal",
@@ -560,9 +576,11 @@ class PostgreSQLConnection(SqlConnection):
         self._idle = psycopg.pq.TransactionStatus.IDLE
         self.row_errors = (psycopg.DataError, psycopg.IntegrityError, UnicodeError)
         self.conflicts = (
-            psycopg.errors.DuplicateTable, psycopg.errors.DuplicateColumn,
-            psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected,
-        )  # fmt: skip
+            psycopg.errors.DuplicateTable,
+            psycopg.errors.DuplicateColumn,
+            psycopg.errors.SerializationFailure,
+            psycopg.errors.DeadlockDetected,
+        )
 
     def _run(self, statement: str, values: Sequence[Any]) -> Any:
         if self.connection.info.transaction_status != self._idle:

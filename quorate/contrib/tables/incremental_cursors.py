@@ -16,9 +16,15 @@ from .column_types import INFINITY_LITERALS
 from .errors import LoadRefused
 
 _TYPES: dict[str, Callable[[str], Any]] = {
-    "int": int, "str": str, "float": float, "Decimal": Decimal, "UUID": UUID,
-    "datetime": datetime.fromisoformat, "date": date.fromisoformat, "bytes": bytes.fromhex,
-}  # fmt: skip
+    "int": int,
+    "str": str,
+    "float": float,
+    "Decimal": Decimal,
+    "UUID": UUID,
+    "datetime": datetime.fromisoformat,
+    "date": date.fromisoformat,
+    "bytes": bytes.fromhex,
+}
 
 
 def can_encode(values: Sequence[Any]) -> bool:

@@ -140,8 +140,9 @@ class SourceReader:
         condition = f"{self._comparison(names, '>=')} AND {self._comparison(names, '<=')}"
         return self._store.ask(
             f"{self.select} WHERE {condition} {self._order_by()}",
-            *incremental_cursors.decode(low), *incremental_cursors.decode(high),
-        )  # fmt: skip
+            *incremental_cursors.decode(low),
+            *incremental_cursors.decode(high),
+        )
 
     def await_late_commits(self, stop_if_asked: Callable[[], None]) -> list[str]:
         """Make `batches` end at a cursor value behind which no row can appear later. Return the
@@ -227,9 +228,10 @@ class SourceReader:
             if len(set(positions)) < len(positions) or positions[0] == last_position:
                 names = " and ".join(self._sort_columns)
                 fix = (
-                    "Name a `key` that is unique." if self._order.key
+                    "Name a `key` that is unique."
+                    if self._order.key
                     else f"Add a key, as in by={self._order.by[0]!r}, key='id'."
-                )  # fmt: skip
+                )
                 raise LoadRefused(
                     f"Several rows have the same {names}, so a load could miss some. {fix}"
                 )

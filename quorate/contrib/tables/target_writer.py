@@ -115,13 +115,21 @@ class TargetWriter:
         changed = store.do(
             f"UPDATE {self._loads_table} SET holder = {PARAMETER_MARK}, {COUNTED} WHERE "
             f"{THIS_LOAD}",
-            self._holder, *load_key,
-        )  # fmt: skip
+            self._holder,
+            *load_key,
+        )
         if not changed:
             store.do(
                 f"INSERT INTO {self._loads_table} VALUES ({', '.join([PARAMETER_MARK] * 9)})",
-                *load_key, source, by, "", 0, self._holder, _now(), 0,
-            )  # fmt: skip
+                *load_key,
+                source,
+                by,
+                "",
+                0,
+                self._holder,
+                _now(),
+                0,
+            )
         ((old_source, old_by, cursor, rejected),) = store.ask(query, *load_key)
         if self._replaces:  # The stored cursor stays valid until `publish` replaces the rows.
             store.do(f"DROP TABLE IF EXISTS {self._write_table}")
@@ -144,8 +152,11 @@ class TargetWriter:
         store.do(
             f"UPDATE {self._loads_table} SET source = {PARAMETER_MARK}, ordered_by = "
             f"{PARAMETER_MARK}, cursor = {PARAMETER_MARK} WHERE {THIS_LOAD}",
-            source, by, cursor, *load_key,
-        )  # fmt: skip
+            source,
+            by,
+            cursor,
+            *load_key,
+        )
         store.commit()
         return Progress(cursor, rejected)
 
@@ -178,8 +189,12 @@ class TargetWriter:
         changed = self.store.do(
             f"UPDATE {self._loads_table} SET {COUNTED}, changed_at = "
             f"{PARAMETER_MARK}{progress_columns} WHERE {THIS_LOAD} AND holder = {PARAMETER_MARK}",
-            _now(), *(progress or ()), self._target_name, self._name, self._holder,
-        )  # fmt: skip
+            _now(),
+            *(progress or ()),
+            self._target_name,
+            self._name,
+            self._holder,
+        )
         if not changed:
             raise LoadRefused(
                 f"A newer load into {self._target_name} has taken over, so this load stops. To "
@@ -413,8 +428,9 @@ class TargetWriter:
             store.do(
                 f"INSERT INTO {self._rejects_table} (target, name, row_json, reason, rejected_at, "
                 f"locator) VALUES ({', '.join([PARAMETER_MARK] * 6)})",
-                *load_key, *record,
-            )  # fmt: skip
+                *load_key,
+                *record,
+            )
         store.commit()
 
     def _insert(self, rows: Sequence[Row]) -> None:
@@ -538,8 +554,10 @@ class TargetWriter:
         store.do(
             f"UPDATE {self._loads_table} SET cursor = {PARAMETER_MARK}, source = {PARAMETER_MARK}, "
             f"ordered_by = '' WHERE target = {PARAMETER_MARK}",
-            WHOLE, self._source, self._target_name,
-        )  # fmt: skip
+            WHOLE,
+            self._source,
+            self._target_name,
+        )
         if existing:
             self._check_deletion("replace=True")
             store.do(f"DELETE FROM {self._target_table}")

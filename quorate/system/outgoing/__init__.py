@@ -100,13 +100,13 @@ class Outgoing:
             ) as response:
                 body = await _read_body(response, bytes_max)
                 return Answer(
-                    response.status,
-                    response.headers,
-                    response.content_type,
-                    body[:bytes_max],
-                    len(body) > bytes_max,
-                    response.charset or "utf-8",
-                    tuple(
+                    status=response.status,
+                    headers=response.headers,
+                    content_type=response.content_type,
+                    body=body[:bytes_max],
+                    is_cut=len(body) > bytes_max,
+                    charset=response.charset or "utf-8",
+                    redirects=tuple(
                         (each.status, each.headers.get("Location", ""))
                         for each in response.history
                         if each is not response

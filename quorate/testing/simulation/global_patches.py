@@ -58,9 +58,11 @@ def simulated_environment(clock: WorldClock, turns: ThreadScheduler, seed: int) 
         _seed_randomness(stack, turns, seed)
         patch_threading(stack, turns)
         patch_attribute(
-            stack, calls_from_sync_functions, "SimpleQueue",
+            stack,
+            calls_from_sync_functions,
+            "SimpleQueue",
             lambda: SteppedQueue(turns) if turns.is_simulated_thread() else SimpleQueue(),
-        )  # fmt: skip
+        )
         _step_single_threads(stack, turns)
         isolate_clients(stack, turns.loop)
         track_aiohttp_sessions(stack)

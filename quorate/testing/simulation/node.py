@@ -165,7 +165,14 @@ class LazyStorage(RaftGroupStorage):
         self, config: ConsensusConfig, clock: Clock, own_http: str, support: LevelSupport
     ) -> RaftState:
         make: Any = partial(LazyConsensus, self.ledger, fail=self.node._fail)
-        return LazyState(config, clock, own_http, make, support, HIGHEST_LEVEL)
+        return LazyState(
+            config=config,
+            clock=clock,
+            own_http=own_http,
+            make_consensus=make,
+            support=support,
+            level=HIGHEST_LEVEL,
+        )
 
     def open_history(self, path: Path, retention_ms: int, clock: Clock) -> History:
         if not self._histories:

@@ -240,7 +240,14 @@ async def simulate(
         world = World(loop, clock, seed)
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-simulated-"))
         cluster = world.cluster = AppCluster(
-            app, loop, clock, world._rng, Path(folder), counts, world.tell, world.observe
+            app=app,
+            loop=loop,
+            clock=clock,
+            rng=world._rng,
+            folder=Path(folder),
+            counts=counts,
+            tell=world.tell,
+            observe=world.observe,
         )
         stalls = StallDetector(loop, cluster.turns, task)
         world.pace = LaunchRateGuard(loop, jobs_max, stalls.stop)

@@ -176,9 +176,15 @@ class ReadyQueues:
     """Holds all jobs that are ready to be assigned, in lanes by queue and task."""
 
     feeds_on = (
-        "jobs_ready", "jobs_assigned", "jobs_withdrawn", "controls_changed", "limits_changed",
-        "places_freed", "jobs_finished", "jobs_returning",
-    )  # fmt: skip
+        "jobs_ready",
+        "jobs_assigned",
+        "jobs_withdrawn",
+        "controls_changed",
+        "limits_changed",
+        "places_freed",
+        "jobs_finished",
+        "jobs_returning",
+    )
 
     def __init__(self) -> None:
         self._lanes, self._keyed = LaneTable[Lane](), LaneTable[KeyedLane]()

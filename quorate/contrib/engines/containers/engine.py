@@ -366,9 +366,13 @@ def _from_helper(helper: str, registry: str) -> dict[str, str]:
     program = f"docker-credential-{helper}"
     try:
         process = subprocess.run(
-            [program, "get"], input=registry,
-            capture_output=True, text=True, check=False, timeout=CREDENTIAL_HELPER_SECONDS,
-        )  # fmt: skip
+            [program, "get"],
+            input=registry,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=CREDENTIAL_HELPER_SECONDS,
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise LoginError(
             f"The Docker credential helper {program} could not be run: {error}"

@@ -101,9 +101,14 @@ class _Plugin(RenewingToken):
         plugin = self._command[0]
         try:
             process = subprocess.run(
-                self._command, env={**os.environ, **self._env}, stdin=subprocess.DEVNULL,
-                capture_output=True, text=True, check=False, timeout=PLUGIN_SECONDS,
-            )  # fmt: skip
+                self._command,
+                env={**os.environ, **self._env},
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                check=False,
+                timeout=PLUGIN_SECONDS,
+            )
         except subprocess.TimeoutExpired:
             raise OSError(
                 f"The kubeconfig's credential plug-in {plugin} did not finish within "
@@ -228,7 +233,12 @@ def _access_from_config(config: Mapping[str, Any]) -> Access:
         tls = _tls(cluster, b"\n".join(parts).strip())
     namespace, server_name = context.get("namespace"), cluster.get("tls-server-name")
     return Access(
-        url, namespace or "default", _token(user, cluster), tls, server_name or None, proxy
+        url=url,
+        namespace=namespace or "default",
+        token=_token(user, cluster),
+        tls=tls,
+        server_name=server_name or None,
+        proxy=proxy,
     )
 
 

@@ -355,12 +355,12 @@ def parse_pod_state(pod: Mapping[str, Any], memory: int | str | None) -> PodStat
         )
     waiting = state.get("waiting") or {}
     return PodState(
-        pod["metadata"]["name"],
-        "running" in state or "terminated" in state,
-        _wait(waiting, conditions.get("PodScheduled", {})),
-        _is_permanent_failure(waiting),
-        ended,
-        is_disrupted,
+        name=pod["metadata"]["name"],
+        has_begun="running" in state or "terminated" in state,
+        waits_for=_wait(waiting, conditions.get("PodScheduled", {})),
+        is_hopeless=_is_permanent_failure(waiting),
+        ended=ended,
+        is_disrupted=is_disrupted,
     )
 
 

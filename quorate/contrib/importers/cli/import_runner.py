@@ -47,10 +47,12 @@ LOCK_SECONDS = 10  # how long the next import waits after an import was killed
 AT_ONCE = 16  # requests
 SHOWN_RUNS = 3
 NAMED_MAX = 5  # schedules with the same error
-TIMING = frozenset([
-    *("schedule", "every_seconds", "anchor", "at", "any_of", "except", "timezone", "dst"),
-    *("start_at", "end_at", "jitter_seconds"),
-])  # fmt: skip
+TIMING = frozenset(
+    [
+        *("schedule", "every_seconds", "anchor", "at", "any_of", "except", "timezone", "dst"),
+        *("start_at", "end_at", "jitter_seconds"),
+    ]
+)
 
 ON_DAYS: Mapping[str, set[str]] = {
     "calendars": {"calendars", "on_holiday"},
@@ -158,10 +160,13 @@ async def _plan(
     """Plans the import of one source. Unchanged entries are checked again only in a dry run, which
     shows their next runs."""
     locations = [part.place for part in source.parts for _ in part.entries]
-    entries = _refuse_duplicate_names([
-        _with_worker_flag(_with_options(each, options))
-        for part in source.parts for each in part.entries
-    ])  # fmt: skip
+    entries = _refuse_duplicate_names(
+        [
+            _with_worker_flag(_with_options(each, options))
+            for part in source.parts
+            for each in part.entries
+        ]
+    )
     planned = [each for each in entries if isinstance(each, PlannedSchedule)]
     _refuse_double_import(planned, source, stored)
     refused_names = [each.name for each in entries if isinstance(each, RefusedEntry) and each.name]
@@ -509,9 +514,13 @@ async def _run_concurrently(
 # The output of an import: each entry of a source, with what happens to it.
 
 PAST_TENSE_BY_ACTION = {
-    "create": "created", "change": "changed", "keep": "as before", "pause": "paused",
-    "delete": "deleted", "resume": "resumed",
-}  # fmt: skip
+    "create": "created",
+    "change": "changed",
+    "keep": "as before",
+    "pause": "paused",
+    "delete": "deleted",
+    "resume": "resumed",
+}
 LINES_SHOWN_MAX = 8  # per note that applies to many entries
 
 

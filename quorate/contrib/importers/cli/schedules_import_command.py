@@ -43,31 +43,63 @@ def add(
         help="the time zone of entries that name none (default: UTC; crontabs: local)",
     )
     option(
-        parser, "--source", scope=scope,
+        parser,
+        "--source",
+        scope=scope,
         help=(
             "a name for the imported file, so that importing it again updates the same schedules "
             "(default: host and path)"
         ),
-    )  # fmt: skip
-    option(parser, "--prune", scope=scope, action="store_true",
-           help="delete schedules whose entry is gone, instead of pausing them")  # fmt: skip
-    option(parser, "--replace", scope=scope, action="store_true",
-           help="import even if none of the previously imported entries is left in the "
-                "source, and stop their schedules")  # fmt: skip
-    option(parser, "--skip-invalid", scope=scope, action="store_true",
-           help="import the valid entries even if others are refused; exits with 1")  # fmt: skip
-    option(parser, "--user-column", scope=scope, choices=("yes", "no"),
-           help="whether a crontab names a user before each command")  # fmt: skip
-    option(parser, "--any-user", scope=scope, action="store_true",
-           help="let any worker run a crontab line, regardless of its user")  # fmt: skip
+    )
     option(
-        parser, "--run-on", scope=scope, choices=("kubernetes", "worker"),
+        parser,
+        "--prune",
+        scope=scope,
+        action="store_true",
+        help="delete schedules whose entry is gone, instead of pausing them",
+    )
+    option(
+        parser,
+        "--replace",
+        scope=scope,
+        action="store_true",
+        help="import even if none of the previously imported entries is left in the "
+        "source, and stop their schedules",
+    )
+    option(
+        parser,
+        "--skip-invalid",
+        scope=scope,
+        action="store_true",
+        help="import the valid entries even if others are refused; exits with 1",
+    )
+    option(
+        parser,
+        "--user-column",
+        scope=scope,
+        choices=("yes", "no"),
+        help="whether a crontab names a user before each command",
+    )
+    option(
+        parser,
+        "--any-user",
+        scope=scope,
+        action="store_true",
+        help="let any worker run a crontab line, regardless of its user",
+    )
+    option(
+        parser,
+        "--run-on",
+        scope=scope,
+        choices=("kubernetes", "worker"),
         help="run a CronJob as a Kubernetes Job (default), or its command directly on a worker",
-    )  # fmt: skip
+    )
     option(
-        parser, "--notify", scope=scope,
+        parser,
+        "--notify",
+        scope=scope,
         help="alert channel for failures of entries whose source sends mail (MAILTO)",
-    )  # fmt: skip
+    )
     option(
         parser,
         "--encoding",

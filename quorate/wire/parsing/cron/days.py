@@ -86,15 +86,15 @@ def parse_days(fields: tuple[str, ...], hash_id: str) -> Days:
         else:
             weekdays.extend(expand_field(WEEKDAY, term, hash_id))
     return Days(
-        expand_field(MONTH, fields[MONTH], hash_id),
-        tuple(sorted(set(days))),
-        tuple(sorted(set(weekdays))),
-        both,
-        tuple(sorted(set(from_end))),
-        tuple(sorted(set(nearest))),
-        last_working,
-        tuple(sorted(set(nth))),
-        expand_years(fields[YEAR]),
+        months=expand_field(MONTH, fields[MONTH], hash_id),
+        days=tuple(sorted(set(days))),
+        weekdays=tuple(sorted(set(weekdays))),
+        both=both,
+        from_end=tuple(sorted(set(from_end))),
+        nearest=tuple(sorted(set(nearest))),
+        last_working=last_working,
+        nth=tuple(sorted(set(nth))),
+        years=expand_years(fields[YEAR]),
     )
 
 

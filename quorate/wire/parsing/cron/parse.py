@@ -95,12 +95,14 @@ def _fields(text: str) -> tuple[str, ...]:
 @lru_cache(maxsize=CACHE_EXPRESSIONS_MAX)
 def _parsed(fields: tuple[str, ...], hash_id: str) -> CronExpression:
     parsed = CronExpression(
-        fields,
-        expand_field(SECOND, fields[SECOND], hash_id),
-        expand_field(MINUTE, fields[MINUTE], hash_id),
-        expand_field(HOUR, fields[HOUR], hash_id),
-        parse_days(fields, hash_id),
-        any(fields[position].startswith(("*", "h/")) for position in (SECOND, MINUTE, HOUR)),
+        fields=fields,
+        seconds=expand_field(SECOND, fields[SECOND], hash_id),
+        minutes=expand_field(MINUTE, fields[MINUTE], hash_id),
+        hours=expand_field(HOUR, fields[HOUR], hash_id),
+        days=parse_days(fields, hash_id),
+        wildcard=any(
+            fields[position].startswith(("*", "h/")) for position in (SECOND, MINUTE, HOUR)
+        ),
     )
     if next_matching_day(parsed.days, 0) is None:
         *_, day, month, weekday, year = fields
