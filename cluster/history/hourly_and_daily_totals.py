@@ -326,14 +326,16 @@ def _total(
     retries = retry_totals_of(rows, positions, since_ms) if rows.has("attempts") else None
     if retries is not None:
         busy_ms += retries.busy_ms
+    priced, spent = _cost_of(rows, positions) if rows.has("paid") else (0, None)
     total = JobTotals(
-        sum([rows.weights[each] for each in positions]),
-        sum(weights),
-        busy_ms,
-        sum(map(mul, waited_ms, weights)),
-        max(durations_ms, default=0),
-        histogram_of([*chain.from_iterable(map(repeat, durations_ms, weights))]),
-        *(_cost_of(rows, positions) if rows.has("paid") else ()),
+        jobs=sum([rows.weights[each] for each in positions]),
+        ran=sum(weights),
+        busy_ms=busy_ms,
+        waited_ms=sum(map(mul, waited_ms, weights)),
+        longest_ms=max(durations_ms, default=0),
+        spread=histogram_of([*chain.from_iterable(map(repeat, durations_ms, weights))]),
+        priced=priced,
+        spent=spent,
     )
     total.tries, total.due = retries, first_due_histogram(rows, positions)
     last_attempts = rows.column("attempt")

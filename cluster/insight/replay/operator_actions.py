@@ -166,9 +166,18 @@ class ActionCollector:
                 | _queue_and_task(pending.before)
                 | _queue_and_task(after)
             )
-            details = action, pending.target, pending.before, after
             actions.append(
-                OperatorAction(step.index, state.now_ms, by, *details, resources, pending.deed)
+                OperatorAction(
+                    index=step.index,
+                    at_ms=state.now_ms,
+                    by=by,
+                    action=action,
+                    target=pending.target,
+                    before=pending.before,
+                    after=after,
+                    things=resources,
+                    deed=pending.deed,
+                )
             )
         self.actions.extend(actions)
         return actions

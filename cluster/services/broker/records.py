@@ -45,8 +45,17 @@ async def change_records(node: NodeParts, body: wire.RecordChanges) -> None:
     if (new := body.put) is not None:
         payload = common.checked_payload(new.payload, node.settings, "/put/payload")
         ttl_ms = _lifetime_ms(new.ttl_seconds)
+        memory_max, payloads_max = _limits(node)
         commands.append(
-            PutRecord(owner + new.name, payload, ttl_ms, new.final, new.pinned, *_limits(node))
+            PutRecord(
+                name=owner + new.name,
+                payload=payload,
+                ttl_ms=ttl_ms,
+                is_final=new.final,
+                is_pinned=new.pinned,
+                memory_max=memory_max,
+                payloads_max=payloads_max,
+            )
         )
     if commands and isinstance(result := await node.proposer.propose_all(commands), Rejected):
         raise problem_from_rejection(result, about=commands[-1])

@@ -227,17 +227,20 @@ async def set_limit(
 def render_limit(node: NodeParts, limit: Limit) -> LimitView:
     running = views.running_count(node.raft.state, limit.subject) if limit.value else None
     scoped = node.raft.state.tables.limits.scoped_subjects(limit.subject)
+    breaker, probe_seconds, opened_at = breaker_fields(node, limit)
     return LimitView(
-        without_tenant(limit.name),
-        limit.value or None,
-        limit.concurrency or None,
-        rate_text(limit.rate),
-        limit.rate.burst or None,
-        limit.weight or None,
-        bool(limit.paused_ms),
-        limit.note or None,
-        running,
-        *breaker_fields(node, limit),
+        key=without_tenant(limit.name),
+        value=limit.value or None,
+        concurrency=limit.concurrency or None,
+        rate=rate_text(limit.rate),
+        burst=limit.rate.burst or None,
+        weight=limit.weight or None,
+        paused=bool(limit.paused_ms),
+        note=limit.note or None,
+        running=running,
+        breaker=breaker,
+        probe_seconds=probe_seconds,
+        breaker_opened_at=opened_at,
         adaptive=limit.is_adaptive,
         current_concurrency=views.adaptive_concurrency(node.raft.state, limit.subject),
         unlimited=[*limit.unlimited],

@@ -23,14 +23,11 @@ async def encode_stats(node: NodeParts) -> bytes:
     queues = queue_activity.queues_later(state, now_ms)
     by_status = views.jobs_by_status(state)
     used_slots = queue_activity.total_used_slots(state, now_ms)
-    other_fields = (
-        views.totals(state),
-        views.total_slots(state),
-        used_slots,
-        views.dead_count(state),
-        raft.leader_http,
-        raft.applied_index,
-    )
+    totals = views.totals(state)
+    total_slots = views.total_slots(state)
+    dead_letters = views.dead_count(state)
+    leader = raft.leader_http
+    index = raft.applied_index
     workers = views.active_worker_count(state)
 
     def write() -> bytes:
@@ -42,7 +39,19 @@ async def encode_stats(node: NodeParts) -> bytes:
         ready_count = sum(each.ready for each in counts.values())
         sleeping = sum(each.sleeping for each in found)
         return encode_json(
-            StatsAnswer(ready_count, workers, by_status, counts, *other_fields, sleeping)
+            StatsAnswer(
+                queue_length=ready_count,
+                active_workers=workers,
+                jobs_by_status=by_status,
+                queues=counts,
+                totals=totals,
+                slots_total=total_slots,
+                slots_used=used_slots,
+                dead_letters=dead_letters,
+                leader=leader,
+                index=index,
+                sleeping=sleeping,
+            )
         )
 
     return await asyncio.to_thread(write) if views.queue_count(state) > QUEUES_MANY else write()

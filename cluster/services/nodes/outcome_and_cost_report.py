@@ -174,22 +174,29 @@ def _name(by: str, key: TotalsKey, tenants: set[str]) -> str:
 def _row(name: str, group: _Group) -> ReportRow:
     by_status, total = group.ended, group.total
     completed_or_failed = by_status["completed"] + by_status["failed"]
+    cost, waste, per_million_jobs, saved_off_peak, saved_preemptible = _money(total, group.micros)
     return ReportRow(
-        name or None,
-        by_status["completed"],
-        by_status["failed"],
-        by_status["cancelled"],
-        by_status["skipped"],
-        round(by_status["completed"] / completed_or_failed, 6) if completed_or_failed else None,
-        total.busy_ms / 1000,
-        _seconds(total.quantile_ms(0.5)),
-        _seconds(total.quantile_ms(0.95)),
-        total.longest_ms / 1000 if total.ran else None,
-        round(total.waited_ms / total.ran / 1000, 3) if total.ran else None,
-        total.priced,
-        *_money(total, group.micros),
-        total.cpu_us / 1e6 if total.cpu_us else None,
-        total.memory_bytes or None,
+        name=name or None,
+        completed=by_status["completed"],
+        failed=by_status["failed"],
+        cancelled=by_status["cancelled"],
+        skipped=by_status["skipped"],
+        success_rate=round(by_status["completed"] / completed_or_failed, 6)
+        if completed_or_failed
+        else None,
+        worker_seconds=total.busy_ms / 1000,
+        median_seconds=_seconds(total.quantile_ms(0.5)),
+        p95_seconds=_seconds(total.quantile_ms(0.95)),
+        longest_seconds=total.longest_ms / 1000 if total.ran else None,
+        wait_seconds=round(total.waited_ms / total.ran / 1000, 3) if total.ran else None,
+        priced=total.priced,
+        cost_micros=cost,
+        waste_micros=waste,
+        million_jobs_micros=per_million_jobs,
+        saved_off_peak_micros=saved_off_peak,
+        saved_preemptible_micros=saved_preemptible,
+        cpu_seconds=total.cpu_us / 1e6 if total.cpu_us else None,
+        memory_bytes=total.memory_bytes or None,
     )
 
 

@@ -317,20 +317,22 @@ def _plan(
     texts, inputs = _split_payload(payload, index_by_id, ancestors, each is not None)
     if FAILURES_REF in inputs and not request.on_workflow_failure:
         raise validation_error("/payload", "only a step with `on_workflow_failure` gets $failures")
+    edges, join = _edges_and_join(request, after, index_by_id)
     return StepPlan(
-        request.id,
-        spec,
-        texts,
-        inputs,
-        *_edges_and_join(request, after, index_by_id),
-        index_by_id[each] if isinstance(each, str) else None,
-        each if isinstance(each, bytes) else b"",
-        request.max_parallel or 0,
-        (),
-        to_ms(request.queue_timeout_seconds or 0),
-        to_ms(request.total_timeout_seconds or 0),
-        callback_of(request.undo, "/undo", settings),
-        locks_keys_and_notes(request),
+        id=request.id,
+        spec=spec,
+        texts=texts,
+        inputs=inputs,
+        after=edges,
+        join=join,
+        each=index_by_id[each] if isinstance(each, str) else None,
+        items=each if isinstance(each, bytes) else b"",
+        max_parallel=request.max_parallel or 0,
+        awaited_counts=(),
+        queue_timeout_ms=to_ms(request.queue_timeout_seconds or 0),
+        total_timeout_ms=to_ms(request.total_timeout_seconds or 0),
+        undo=callback_of(request.undo, "/undo", settings),
+        needs=locks_keys_and_notes(request),
         on_success=callback_of(request.on_success, "/on_success", settings),
         on_failure=callback_of(request.on_failure, "/on_failure", settings),
         handles_failure=request.handles_failure,
@@ -368,12 +370,14 @@ def _wait_plan(
     require_queue_access(queue)
     until_ms = 0 if wait.until is None else max(to_epoch_ms(wait.until, "/wait_for/until"), 1)
     limit_ms = to_ms(wait.timeout_seconds or wait.seconds or 0)
+    edges, join = _edges_and_join(request, after, index_by_id)
     return StepPlan(
-        request.id,
-        JobSpec("wait_for", queue),
-        (b"",),
-        (),
-        *_edges_and_join(request, after, index_by_id),
+        id=request.id,
+        spec=JobSpec("wait_for", queue),
+        texts=(b"",),
+        inputs=(),
+        after=edges,
+        join=join,
         wait=Wait(event, limit_ms, until_ms, wait.consume),
         handles_failure=request.handles_failure,
         needs_new_event=wait.new_only,
