@@ -138,12 +138,14 @@ def _command(
         require_valid_types(body.payload_types, "/payload_types")
     key = read_key(queues)
     return SendMessage(
-        0,
-        "",
-        body.topic,
-        payload,
-        body.expects_reply or query.wait > 0,
-        *key,
+        job_id=0,
+        queue="",
+        topic=body.topic,
+        payload=payload,
+        expects_reply=body.expects_reply or query.wait > 0,
+        request_key=key.key,
+        fingerprint=key.fingerprint,
+        request_ttl_ms=key.ttl_ms,
         sent_by=PRINCIPAL.get().label,
         payload_types=body.payload_types,
     )
@@ -323,7 +325,9 @@ def _refusal(node: NodeParts, command: SendMessage, rejected: Rejected) -> Probl
 def _mailbox_of(node: NodeParts, job_id: int) -> Mailbox:
     """Returns the job's mailbox, or an empty mailbox if the job has none."""
     found = node.raft.state.tables.mailboxes.by_job.get(job_id)
-    return found or Mailbox(job_id, "", "", {}, {}, {})
+    return found or Mailbox(
+        job_id=job_id, queue="", tenant="", unread={}, received={}, published={}
+    )
 
 
 def _is_live(node: NodeParts, job_id: int) -> bool:
@@ -340,13 +344,19 @@ def _status(message: Message, *, is_live: bool) -> str:
 
 def _message_view(node: NodeParts, job_id: int, message: Message) -> wire.MessageView:
     return wire.MessageView(
-        str(message.id), str(job_id), message.topic,
-        _status(message, is_live=_is_live(node, job_id)), Raw(bytes(message.payload)),
-        Raw(bytes(message.reply) or EXPLICIT_NULL), message.expects_reply,
-        time_field(message.sent_ms), time_field(message.received_ms),
-        time_field(message.replied_ms), sent_by=message.sent_by or None,
+        id=str(message.id),
+        job_id=str(job_id),
+        topic=message.topic,
+        status=_status(message, is_live=_is_live(node, job_id)),
+        payload=Raw(bytes(message.payload)),
+        output=Raw(bytes(message.reply) or EXPLICIT_NULL),
+        expects_reply=message.expects_reply,
+        sent_at=time_field(message.sent_ms),
+        received_at=time_field(message.received_ms),
+        replied_at=time_field(message.replied_ms),
+        sent_by=message.sent_by or None,
         output_types=message.reply_types or UNSET,
-    )  # fmt: skip
+    )
 
 
 async def _wait_for_reply(
@@ -463,7 +473,12 @@ async def get_mailbox(node: NodeParts, job_id: int) -> wire.MailboxView:
     state = [_state_view(each, is_live=is_live) for _, each in sorted(mailbox.published.items())]
     is_open = is_live and not mailbox.is_closed and not (function and function.cancellation())
     return wire.MailboxView(
-        str(job_id), is_open, len(mailbox.unread), len(mailbox.received), topics, state
+        job_id=str(job_id),
+        is_open=is_open,
+        unread=len(mailbox.unread),
+        received=len(mailbox.received),
+        receiving=topics,
+        state=state,
     )
 
 

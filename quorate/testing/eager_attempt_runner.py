@@ -271,7 +271,14 @@ class Run:
         if context.recorder.has_left:
             self.is_away = True
             after_ms = math.ceil(self._store.away_seconds * 1000)
-            return FailedAttempt("retry_later", "waits", True, context.log_text(), after_ms, True)
+            return FailedAttempt(
+                error_type="retry_later",
+                error_message="waits",
+                retryable=True,
+                log=context.log_text(),
+                retry_after_ms=after_ms,
+                postpones=True,
+            )
         if not isinstance(error, BeginAgain):
             return None
         text = self._task._encode_payload(error.payload)
@@ -283,7 +290,16 @@ class Run:
         self.has_effects_outside_steps = True
         self._mailbox.begin_again()
         message, log = exception_message(error), context.log_text()
-        return self._postponed(FailedAttempt("retry_later", message, True, log, None, True))
+        return self._postponed(
+            FailedAttempt(
+                error_type="retry_later",
+                error_message=message,
+                retryable=True,
+                log=log,
+                retry_after_ms=None,
+                postpones=True,
+            )
+        )
 
     def _postponed(self, attempt: FailedAttempt) -> FailedAttempt:
         self._postponements += 1  # some functions never end

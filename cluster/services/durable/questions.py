@@ -95,19 +95,32 @@ def question_of(question: wire.Asked | None) -> Question | None:
     if question is None:
         return None
     return Question(
-        question.text, bytes(question.schema), with_tenant(question.to or ""), question.note,
-        secrets.token_hex(SECRET_BYTES) if question.to else "", to_ms(question.remind_seconds),
-    )  # fmt: skip
+        text=question.text,
+        schema=bytes(question.schema),
+        to=with_tenant(question.to or ""),
+        note=question.note,
+        secret=secrets.token_hex(SECRET_BYTES) if question.to else "",
+        remind_ms=to_ms(question.remind_seconds),
+    )
 
 
 def _question_view(row: Question) -> wire.QuestionView:
     schema: Any = Raw(row.schema or b"null")
     return wire.QuestionView(
-        str(row.id), row.text, row.note, schema, row.end or "open", without_tenant(row.to) or None,
-        str(row.job_id), without_tenant(row.queue), time_field(row.asked_ms),
-        time_field(row.due_ms),
-        row.notifications, row.by or None, time_field(row.ended_ms),
-    )  # fmt: skip
+        id=str(row.id),
+        text=row.text,
+        note=row.note,
+        schema=schema,
+        status=row.end or "open",
+        to=without_tenant(row.to) or None,
+        job_id=str(row.job_id),
+        queue=without_tenant(row.queue),
+        asked_at=time_field(row.asked_ms),
+        due_at=time_field(row.due_ms),
+        told=row.notifications,
+        answered_by=row.by or None,
+        answered_at=time_field(row.ended_ms),
+    )
 
 
 class QuestionsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):

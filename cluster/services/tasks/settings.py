@@ -76,13 +76,19 @@ def _render_task(node: NodeParts, name: str) -> wire.TaskNameView:
     )
     tenant, _, task = name.rpartition(TENANT_SEPARATOR)
     since = time_field(setting.paused_ms)
-    limits = *limit_fields(limit), *breaker_fields(node, limit)
+    concurrency, rate, burst = limit_fields(limit)
+    breaker, probe_seconds, opened_at = breaker_fields(node, limit)
     return wire.TaskNameView(
-        task_name_for_caller(name),
-        bool(setting.paused_ms),
-        since,
-        setting.note or None,
-        *limits,
+        name=task_name_for_caller(name),
+        paused=bool(setting.paused_ms),
+        paused_at=since,
+        note=setting.note or None,
+        concurrency=concurrency,
+        rate=rate,
+        burst=burst,
+        breaker=breaker,
+        probe_seconds=probe_seconds,
+        breaker_opened_at=opened_at,
         default_queue=effective_queue(node, tenant, task),
         declared=declared_views(node, tenant, task),
         adaptive=limit.is_adaptive,

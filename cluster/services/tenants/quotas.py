@@ -63,8 +63,14 @@ def _tenant_view(
         weight=tenant_limit.weight or None,
     )
     key = access_views.payload_keys(state).find(name)
+    pending, running = job_counts
     return TenantAnswer(
-        name, quotas, *job_counts, count_schedules(node, name), key is not None and key.is_used
+        name=name,
+        quotas=quotas,
+        pending=pending,
+        running=running,
+        scheduled=count_schedules(node, name),
+        encrypted=key is not None and key.is_used,
     )
 
 

@@ -121,10 +121,12 @@ async def submit_workflow_plans(
     queues = (plan.spec.queue for plan in plans if plan.has_job)
     key = read_key(queues)
     command = SubmitWorkflow(
-        request.name,
-        plans,
-        await stored_workflow_key(node, request.key or "", plans),
-        *key,
+        name=request.name,
+        steps=plans,
+        key=await stored_workflow_key(node, request.key or "", plans),
+        request_key=key.key,
+        fingerprint=key.fingerprint,
+        request_ttl_ms=key.ttl_ms,
         timeout_ms=to_ms(request.timeout_seconds or 0),
         key_ttl_ms=_key_ttl_ms(node, request),
     )

@@ -13,10 +13,21 @@ from .unsaved_error_fields import Place, Unsavable, mark_missing
 lazy from .exception_field_encoding import FieldEncoder
 
 REDACTED = "[redacted]"
-HARMLESS_REQUEST_HEADERS = frozenset((
-    "accept", "accept-encoding", "accept-language", "connection", "content-length", "content-type",
-    "host", "idempotency-key", "traceparent", "user-agent", "x-request-id",
-))  # fmt: skip
+HARMLESS_REQUEST_HEADERS = frozenset(
+    (
+        "accept",
+        "accept-encoding",
+        "accept-language",
+        "connection",
+        "content-length",
+        "content-type",
+        "host",
+        "idempotency-key",
+        "traceparent",
+        "user-agent",
+        "x-request-id",
+    )
+)
 CREDENTIAL_HEADER = re.compile(
     r"(proxy-)?authorization|(set-)?cookie2?|([\w-]+-)?api-key|[\w-]+-(token|secret)", re.IGNORECASE
 )
