@@ -18,5 +18,5 @@ cells, the tenants and their placements, the API keys and the sign-ons (`cluster
 * `routes` has the HTTP API that adds cells and places tenants.
 
 A node imports this package only when its state says that it is part of a group of cells, or when
-somebody calls one of the routes. The rest of the node sees only `Services.cells`.
+somebody calls one of the routes. The rest of the node sees only `NodeParts.cells`.
 """

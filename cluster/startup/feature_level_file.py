@@ -53,7 +53,7 @@ class FeatureLevelFile:
 
     def read(self, *, joins: bool) -> None:
         """Read and validate the file. Call this before opening anything else in the folder. Raises
-        LevelError."""
+        FeatureLevelError."""
         try:
             self._contents = msgspec.json.decode(self._path.read_bytes(), type=_Note)
         except FileNotFoundError:

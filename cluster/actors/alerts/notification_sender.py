@@ -107,7 +107,7 @@ class NotificationSender:
         self, channel: Channel, notification: ChannelMessage, delivered_to: Sequence[str] = ()
     ) -> str:
         """Send a message and return a short description of the response. `delivered_to` lists
-        recipients to skip. Raises NotSent, whose text contains no secrets."""
+        recipients to skip. Raises NotDeliveredError, whose text contains no secrets."""
         channel = self._decrypted(channel)
         if channel.kind == "email":
             return await self._mail(channel, notification, delivered_to)
@@ -210,7 +210,7 @@ class NotificationSender:
 
 
 def decrypted_channel(data_keys: DataKeys, channel: Channel) -> Channel:
-    """Return the channel with its fields decrypted. Raises KeyMissing."""
+    """Return the channel with its fields decrypted. Raises DataKeyMissing."""
     return decrypted_row(data_keys, channel, data_keys.owner_of(channel.name))
 
 

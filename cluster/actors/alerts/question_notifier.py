@@ -125,8 +125,8 @@ class QuestionMessage(NamedTuple):
 def question_message(
     row: Question, job_id: int, cluster: str, data_keys: DataKeys
 ) -> QuestionMessage:
-    """Build the notification for a question. Raises KeyMissing if the question is encrypted with a
-    key that this node lacks."""
+    """Build the notification for a question. Raises DataKeyMissing if the question is encrypted
+    with a key that this node lacks."""
     text, note, secret = row.text, row.note, row.secret
     if data_keys.is_on:
         text, note, secret = map(data_keys.decrypt_text, (text, note, secret))

@@ -132,7 +132,7 @@ def _has_dropped_field(node: NodeParts, group: JobGroup) -> bool:
 
 def _fill_defaults(node: NodeParts, batch: GroupedBatch) -> bool:
     """Fills in the options that the jobs' tasks declare. Returns False if only the ordinary route
-    can do so. Raises KeyMissing."""
+    can do so. Raises DataKeyMissing."""
     shards = Shards.of(node)
     checks_home_tasks = shards is not None and (shards.own_cell != HOME or bool(batch.keys))
     for position, (group, head) in enumerate(zip(batch.groups, batch.heads, strict=True)):

@@ -66,7 +66,7 @@ class FastPath(Protocol):
 
 class TimeoutConnection(web.RequestHandler):
     """An aiohttp connection that closes if a request stalls or a response is not read. Between
-    requests, it hands the socket to `shortcut` if that can serve the next request."""
+    requests, it hands the socket to `fast_path` if that can serve the next request."""
 
     __slots__ = (
         *(

@@ -113,7 +113,7 @@ class HistoryTransfer:
     ) -> list[Buffer]:
         """Returns the parts of the next encoded and checksummed message after `start` for a peer.
 
-        Raises RangeMissingError, BusyError, or HistoryError when the file cannot be read.
+        Raises RangeMissingError, HistoryBusyError, or HistoryError when the file cannot be read.
         """
         if self._active_sends >= CONCURRENT_SENDS_MAX:
             raise HistoryBusyError(

@@ -17,7 +17,7 @@ class InputVersions(NamedTuple):
 
     @classmethod
     def of(cls, releases: str, calendars: Mapping[str, int]) -> InputVersions:
-        """Build a basis. `releases` looks like `RELEASES`: "tzdata 2026.2, croniter 7.0.0"."""
+        """Build a basis. `releases` looks like "tzdata 2026.2, croniter 7.0.0"."""
         return cls(
             _pairs(releases.split(", "), " "),
             {name: str(version) for name, version in calendars.items()},

@@ -5,7 +5,7 @@ from cluster.services.access.principals import PRINCIPAL
 
 
 def decrypt_payload(node: NodeParts, payload: bytes) -> bytes:
-    """Returns the decrypted payload, for code that must inspect it. Raises KeyMissing."""
+    """Returns the decrypted payload, for code that must inspect it. Raises DataKeyMissing."""
     data_keys = node.data_keys
     return data_keys.decrypt(payload, PRINCIPAL.get().tenant) if data_keys.is_on else payload
 

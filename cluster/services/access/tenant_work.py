@@ -127,7 +127,7 @@ async def schedule_ids(node: NodeParts, tenant: str) -> list[str]:
 def crossing_triggers(node: NodeParts, tenants: frozenset[str]) -> Iterator[str]:
     """Name the rules and webhooks without a tenant whose names and queues, also of follow-up jobs,
     belong only partly to these tenants. The state machine cannot check encrypted ones. Raises
-    KeyMissing."""
+    DataKeyMissing."""
     state_tables = node.raft.state.tables
     rows: list[Rule | Hook] = [*state_tables[Rules].rows(), *state_tables[Hooks].rows()]
     for row in rows:

@@ -205,7 +205,7 @@ def rules_for(node: NodeParts, event: str) -> list[Rule]:
 
 def match_rules(node: NodeParts, candidates: Iterable[Rule], payload: bytes) -> list[Rule]:
     """Returns the rules whose conditions hold for this payload. Always ask this function, because
-    the values in `Rule.when` may be encrypted. Raises KeyMissing."""
+    the values in `Rule.when` may be encrypted. Raises DataKeyMissing."""
     rows = [*candidates]
     if not any(row.when for row in rows):
         return rows

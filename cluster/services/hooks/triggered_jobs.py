@@ -280,7 +280,7 @@ def encode_triggered_job(definition: bytes, options: TriggeredJobOptions) -> byt
 
 
 def decrypted[Row: (Hook, Rule)](node: NodeParts, row: Row) -> Row:
-    """Returns the row with its encrypted fields readable. Raises KeyMissing."""
+    """Returns the row with its encrypted fields readable. Raises DataKeyMissing."""
     return decrypted_row(node.data_keys, row, row.tenant)
 
 

@@ -123,8 +123,8 @@ def find_declaration(node: NodeParts, tenant: str, task: str) -> Declaration | N
 
 
 def declared_variants(node: NodeParts, tenant: str, task: str) -> DeclaredVariants:
-    """Returns the task's declared options, one entry per set of queues. Raises KeyMissing if they
-    cannot be decrypted."""
+    """Returns the task's declared options, one entry per set of queues. Raises DataKeyMissing if
+    they cannot be decrypted."""
     variants = stored_variants(node, tenant, task)
     if not variants or not variants[0].in_private_queues:
         return variants
@@ -277,7 +277,7 @@ def with_defaults[R: LaterRequest](
 ) -> R:
     """Returns the request with its missing options filled in from the declarations, also in its
     follow-up jobs. If `only` is given, only those options are filled in. It also marks a
-    request's own `max_retries`. Raises ProblemError and KeyMissing."""
+    request's own `max_retries`. Raises ProblemError and DataKeyMissing."""
     if has_declarations(node) and not are_defaults_off():
         changes = _changes(node, request, ())
     else:

@@ -11,7 +11,7 @@ from quorate.wire import decoders
 
 
 def manifest_text(node: NodeParts, version: Version) -> bytes:
-    """Returns JSON, unless the version's key was deleted. Raises KeyMissing."""
+    """Returns JSON, unless the version's key was deleted. Raises DataKeyMissing."""
     keys = node.data_keys
     if not keys.is_on:
         return version.manifest
@@ -19,7 +19,8 @@ def manifest_text(node: NodeParts, version: Version) -> bytes:
 
 
 def stored_manifest(node: NodeParts, version: Version) -> wire.ManifestRequest:
-    """Returns a version's manifest. Raises KeyMissing, or ProblemError if its key was deleted."""
+    """Returns a version's manifest. Raises DataKeyMissing, or ProblemError if its key was
+    deleted."""
     text = manifest_text(node, version)
     if not text.startswith(b"{"):
         detail = f"version {version.id} was encrypted with a key that has been deleted"

@@ -276,7 +276,7 @@ def with_current_defaults(
     node: NodeParts, put: PutSchedule, omissions: Omissions, stored: ScheduleView | None
 ) -> PutOpenSchedule:
     """Returns the command with the declared options in place of those that were left out. Raises
-    ProblemError and KeyMissing."""
+    ProblemError and DataKeyMissing."""
     with acting_as_author(omissions, put.spec.created_by or ""):
         bare = _only_given(explicit_request(put), omissions.given)
         request = _with_recorded_defaults(node, bare)
@@ -304,7 +304,7 @@ async def _with_current_workflow(
     node: NodeParts, put: PutOpenSchedule, omissions: Omissions, stored: ScheduleView
 ) -> PutOpenSchedule:
     """Returns the command with the workflow built from the current template and declarations.
-    Raises ProblemError and KeyMissing."""
+    Raises ProblemError and DataKeyMissing."""
     from cluster.services.schedules.scheduled_workflows import build, without_job_options
 
     with acting_as_author(omissions, put.spec.created_by or ""):

@@ -2,8 +2,8 @@
 
 They are the JSON text of a description, whose format `clients/values/value_types.py` defines. A
 node validates it, and keeps it in step with an edited payload. The types of a payload describe
-arguments by name (`Named`), or else the payload as the task's first argument. If the node has put
-results into a payload, its types are `Inputs`: those of the payload's JSON, and the job's own.
+arguments by name (`_Named`), or else the payload as the task's first argument. If the node has put
+results into a payload, its types are `_Inputs`: those of the payload's JSON, and the job's own.
 If only events have put types into a payload, they are `_Event`: those of the payload's JSON.
 """
 
