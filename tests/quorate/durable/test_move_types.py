@@ -1,12 +1,15 @@
 """Tests that each type of move converts to its released wire value, and back."""
 
 import random
+from types import SimpleNamespace
 from typing import Any, get_args
 
 import pytest
 from msgspec import UNSET, Raw, json
 from msgspec.structs import replace
 
+from quorate.executors.durable_step_relay import PipeStepStore, ProcessStepRelay
+from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire import moves
 from quorate.wire.durable import Kind, Move
 from quorate.wire.moves import AnyMove, MoveId, from_wire, to_wire
@@ -87,3 +90,26 @@ def test_only_the_worker_learns_that_a_result_belongs_to_an_undo() -> None:
     undo = moves.CompletedMove(name=b'"a"', value=Raw(b"1"), is_undo=True)
     assert to_wire(MOVE_ID, undo) == to_wire(MOVE_ID, replace(undo, is_undo=False))
     assert json.decode(json.encode(undo), type=AnyMove) == undo
+
+
+async def test_a_pool_process_passes_its_release_and_its_moves_to_the_worker() -> None:
+    releases: list[str] = []
+
+    class Recording(MemoryStepStore):
+        async def begin(self, release: str = "") -> None:
+            releases.append(release)
+
+    store = Recording()
+    context: Any = SimpleNamespace(key=(1, 1), step_store=lambda: store, sending=None)
+    context.is_stopped = False
+    context._while_paused = lambda work: work
+    process: Any = SimpleNamespace()
+    pipe = PipeStepStore(context, ProcessStepRelay(context, process).ask)
+    process.send = pipe.handle
+    await pipe.begin()
+    await pipe.begin("v2")
+    step = moves.CompletedMove(name=b'"a"', value=Raw(b"1"))
+    assert (await pipe.send_move(step)).number == 1
+    assert releases == ["", "v2"]
+    assert store.moves == [step]
+    assert context.has_saved_step
