@@ -60,11 +60,11 @@ class Alerts(Listable[AlertView], Readable[AlertView], Deletable[AlertView]):
             names = [escalate_to] if isinstance(escalate_to, str) else [*escalate_to]
             escalation = EscalationRequest(to_seconds(escalate_after), names)
         body = AlertRequest(
-            watch=watch,
-            limit=limit,
+            watch=watch,  # type: ignore[arg-type]  # the server judges
+            limit=limit,  # type: ignore[arg-type]
             queue=queue,
             task=task,
-            schedule=schedule,  # type: ignore[arg-type]  # the server judges
+            schedule=schedule,
             window_seconds=None if window is None else to_seconds(window),
             for_seconds=to_seconds(lasting),
             quiet_seconds=to_seconds(quiet),
