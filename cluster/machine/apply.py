@@ -11,11 +11,13 @@ loop. At a yield the state matches no log index, but each job in it is consisten
 import zlib
 from collections.abc import Callable
 from importlib import import_module
+from pkgutil import walk_packages
 from types import GeneratorType
 from typing import Any
 
 import msgspec
 
+from cluster import machine
 from cluster.machine.base.reducer_registry import REDUCERS, reduces
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.command_results import Rejected, Result
@@ -35,8 +37,8 @@ from cluster.machine.jobs.keys.debounced_options import drop_outdated_limit_keys
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import expire_packed_keys
 from cluster.machine.jobs.links import notify_dependents_of_job_end
 from cluster.machine.jobs.links.dependencies_and_callbacks import advance_superseding_jobs
+from cluster.machine.limits.declared_limits import follow_declared_limits
 from cluster.machine.locks import extend_all_leases
-from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.schedules.overlap import settle_ended_runs
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.time.forward_jump_records import JUMP_MIN_MS, with_jump
@@ -53,8 +55,9 @@ from cluster.machine.time.timer_handlers import fire
 from cluster.machine.workflows.submit_pause_cancel_retry import on_attempts_stopped
 from cluster.utils.local_errors import LOCAL_ERRORS
 
-for _name in (name for resource_type in RESOURCE_TYPES for name in resource_type.reducers):
-    import_module(f"cluster.machine.{_name}")
+# Reducers and the handlers of ended jobs register themselves when their modules are imported.
+for _module in walk_packages(machine.__path__, f"{machine.__name__}."):
+    import_module(_module.name)
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -199,7 +202,7 @@ def _apply_command(state: State, command: object, effects: Effects) -> Any:
     if state.runs_ended or state.schedules_freed:
         _settle_schedules(state, effects)
     if state.tables.declared_limits.changed.is_set:
-        state.tables.declared_limits.follow_changes(effects)
+        follow_declared_limits(state, effects)
     return result
 
 
@@ -213,7 +216,7 @@ def _run_reducer_steps(state: State, steps: Yielding[Result], effects: Effects) 
     if state.runs_ended or state.schedules_freed:
         _settle_schedules(state, effects)
     if state.tables.declared_limits.changed.is_set:
-        state.tables.declared_limits.follow_changes(effects)
+        follow_declared_limits(state, effects)
     return result
 
 

@@ -20,7 +20,6 @@ from sortedcontainers import SortedList
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_15, LEVEL_16
-from cluster.machine.base.named_resources import tenant_row_deleter
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
@@ -291,7 +290,7 @@ def expire(state: State, sweep_ms: str, due_ms: int, effects: Effects) -> Yieldi
     table.by_sweep.pop(int(sweep_ms), None)
 
 
-RESOURCE_TYPE = ResourceType(
+BROKER_RECORD_TYPE = ResourceType(
     name="broker record",
     level=LEVEL_13,
     counts_as="celery_results",
@@ -299,7 +298,7 @@ RESOURCE_TYPE = ResourceType(
     commands=(PutRecord, DeleteRecords),
     later={LEVEL_15: ("DeleteRecords.after_ms",), LEVEL_16: ("PutRecord.replaces",)},
     sealed={PutRecord: ("payload",)},
-    forget=tenant_row_deleter(BrokerRecords),
+    tenant_prefixed=BrokerRecords,
     refusals={
         Rejected.CONFLICT: ("conflict", "The record is final. Delete it first."),
         Rejected.FULL: (

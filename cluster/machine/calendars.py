@@ -191,7 +191,7 @@ def calendars(state: State, after: str, limit: int) -> YieldingSearch[list[Calen
     return found
 
 
-RESOURCE_TYPE = ResourceType(
+CALENDAR_TYPE = ResourceType(
     name="calendar",
     level=BASE_LEVEL,
     counts_as="definitions",

@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenant_records import TENANTS_MAX
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.base.reducer_registry import KeyedTable
+from cluster.machine.base.reducer_registry import KeyedTable, audit_view
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.command_results import Rejected
@@ -154,21 +154,13 @@ class SplitNotifier:
             listener()
 
 
-def _audit_view(state: State, command: Any) -> tuple[str, Any]:
-    row = splits(state).current
-    details = row and {"stage": row.stage, "tenants": row.tenants, "members": row.members}
-    return f"cell {command.cell}", details
-
-
-RESOURCE_TYPE = ResourceType(
+SPLIT_TYPE = ResourceType(
     name="split",
     level=LEVEL_12,
     counts_as="definitions",
     tables=(Splits,),
     commands=(SplitOff, EndSplit, DropMoved),
     audited={BeginSplit: "split", CancelSplit: "cancel split"},
-    reducers=("splitting.reducers",),
-    audit_view=_audit_view,
     refusals={
         Rejected.CONFLICT: (
             "conflict",
@@ -188,3 +180,10 @@ RESOURCE_TYPE = ResourceType(
         ),
     },
 )
+
+
+@audit_view(SPLIT_TYPE)
+def _describe_split(state: State, command: Any) -> tuple[str, Any]:
+    row = splits(state).current
+    details = row and {"stage": row.stage, "tenants": row.tenants, "members": row.members}
+    return f"cell {command.cell}", details

@@ -22,11 +22,10 @@ from cluster.machine.access.tenant_records import (
     TENANTS_MAX,
     create_tenant,
     has_room_for_tenant,
-    tenant_names,
 )
 from cluster.machine.access.trusted_sso_issuers import SignOn, SignOns
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
-from cluster.machine.base.reducer_registry import KeyedTable, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, audit_view, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_sequence
@@ -252,7 +251,7 @@ def owner_of(state: State, name: str) -> str | None:
         return None
     if (row := placements(state).find(tenant)) is not None:
         return row.cell
-    return HOME if tenant in tenant_names(state) else None
+    return HOME if tenant in state.tenant_names() else None
 
 
 def placed_tenants(state: State) -> set[str]:
@@ -279,7 +278,7 @@ def is_unused(state: State) -> bool:
     has_work = state.totals.submitted or tables.schedules or len(tables.workflows)
     if len(tables[ShardMaps]):
         return False
-    return not (has_work or tenant_names(state) or identity(state) or state.first_id_after_restore)
+    return not (has_work or state.tenant_names() or identity(state) or state.first_id_after_restore)
 
 
 def is_in_use(state: State, cell: str) -> bool:
@@ -435,17 +434,7 @@ def record_cell_clusters(state: State, command: RecordCellClusters, effects: Eff
     return DONE
 
 
-def _audit_view(state: State, command: Any) -> tuple[str, Any]:
-    if isinstance(command, PlaceTenant):
-        return f"placement {command.tenant}", {"cell": cell_of(state, command.tenant)}
-    if isinstance(command, ConfirmDirectory):
-        return f"cell {own_cell(state)}", {"confirmed": is_confirmed(state)}
-    row = cells(state).find(command.name)
-    is_active = row is not None and row.urls
-    return f"cell {command.name}", {"nodes": row.urls} if row and is_active else None
-
-
-RESOURCE_TYPE = ResourceType(
+CELL_TYPE = ResourceType(
     name="cell",
     level=LEVEL_12,
     counts_as="definitions",
@@ -453,7 +442,6 @@ RESOURCE_TYPE = ResourceType(
     commands=(JoinCells, CopyDirectory, RecordCellClusters),
     later={LEVEL_13: (CellClusters, RecordCellClusters)},
     audited={PutCell: "change", PlaceTenant: "change", ConfirmDirectory: "confirm"},
-    audit_view=_audit_view,
     refusals={
         Rejected.UNKNOWN: ("unknown_cell", "No cell has this name. See `quorate cells list`."),
         Rejected.IN_USE: (
@@ -478,3 +466,14 @@ RESOURCE_TYPE = ResourceType(
         ),
     },
 )
+
+
+@audit_view(CELL_TYPE)
+def _describe_cell(state: State, command: Any) -> tuple[str, Any]:
+    if isinstance(command, PlaceTenant):
+        return f"placement {command.tenant}", {"cell": cell_of(state, command.tenant)}
+    if isinstance(command, ConfirmDirectory):
+        return f"cell {own_cell(state)}", {"confirmed": is_confirmed(state)}
+    row = cells(state).find(command.name)
+    is_active = row is not None and row.urls
+    return f"cell {command.name}", {"nodes": row.urls} if row and is_active else None

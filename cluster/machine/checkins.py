@@ -16,7 +16,6 @@ from cluster.machine.base.named_resources import (
     NamedTable,
     ResourceName,
     named_table_errors,
-    tenant_row_deleter,
 )
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import SEALED_GROWTH, ResourceType
@@ -209,7 +208,7 @@ def record_checkin(state: State, command: HearCheckin, effects: Effects) -> Resu
     return DONE
 
 
-RESOURCE_TYPE = ResourceType(
+CHECKIN_TYPE = ResourceType(
     name="checkin",
     level=LEVEL_10,
     counts_as="definitions",
@@ -218,7 +217,7 @@ RESOURCE_TYPE = ResourceType(
     audited={PutCheckin: "store", DeleteCheckin: "delete"},
     shown=lambda row: {"plan": row.plan, "grace_ms": row.grace_ms, "longest_ms": row.longest_ms},
     of_tenants=("checkin",),
-    forget=tenant_row_deleter(Checkins),
+    tenant_prefixed=Checkins,
     sealed={PutCheckin: ("secret",), HearCheckin: ("message",)},
     refusals=named_table_errors("check-in", "unknown_checkin", Checkins),
 )

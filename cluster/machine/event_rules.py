@@ -13,6 +13,7 @@ from cluster.machine.base.named_resources import (
     ResourceName,
     named_resource_type,
 )
+from cluster.machine.base.reducer_registry import audit_view
 from cluster.machine.base.resource_type import all_but_name
 from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.workflows.output_conditions import Condition
@@ -77,7 +78,18 @@ def job_for_audit(job: bytes) -> str:
     return msgspec.json.encode(fields).decode(errors="replace")
 
 
-def _audit_view(state: State, command: Any) -> tuple[str, Any]:
+RULE_TYPE = named_resource_type(
+    "rule",
+    LEVEL_10,
+    Rules,
+    PutRule,
+    DeleteRule,
+    sealed={PutRule: ("job", "when")},
+)
+
+
+@audit_view(RULE_TYPE)
+def _describe_rule(state: State, command: Any) -> tuple[str, Any]:
     row = event_rule_table(state).find(command.name)
     if row is None:
         return f"rule {command.name}", None
@@ -86,14 +98,3 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
         when = [(each.pointer, each.comparison) for each in row.when]
         details |= {"job": job_for_audit(row.job), "when": when}
     return f"rule {command.name}", details
-
-
-RESOURCE_TYPE = named_resource_type(
-    "rule",
-    LEVEL_10,
-    Rules,
-    PutRule,
-    DeleteRule,
-    audit_view=_audit_view,
-    sealed={PutRule: ("job", "when")},
-)

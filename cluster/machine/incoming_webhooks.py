@@ -12,6 +12,7 @@ from cluster.machine.base.named_resources import (
     ResourceName,
     named_resource_type,
 )
+from cluster.machine.base.reducer_registry import audit_view
 from cluster.machine.base.resource_type import SEALED_GROWTH
 from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.event_rules import job_for_audit
@@ -55,7 +56,18 @@ def hooks(state: State) -> Hooks:
     return state.tables[Hooks]
 
 
-def _audit_view(state: State, command: Any) -> tuple[str, Any]:
+HOOK_TYPE = named_resource_type(
+    "hook",
+    LEVEL_10,
+    Hooks,
+    PutHook,
+    DeleteHook,
+    sealed={PutHook: ("secrets", "job")},
+)
+
+
+@audit_view(HOOK_TYPE)
+def _describe_hook(state: State, command: Any) -> tuple[str, Any]:
     row = hooks(state).find(command.name)
     if row is None:
         return f"hook {command.name}", None
@@ -63,14 +75,3 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     if state.level >= LEVEL_12:
         details |= {"job": job_for_audit(row.job), "version": row.version}
     return f"hook {command.name}", details
-
-
-RESOURCE_TYPE = named_resource_type(
-    "hook",
-    LEVEL_10,
-    Hooks,
-    PutHook,
-    DeleteHook,
-    audit_view=_audit_view,
-    sealed={PutHook: ("secrets", "job")},
-)

@@ -17,15 +17,16 @@ from msgspec.structs import replace
 
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict, YieldingSearch, names_after
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_19
-from cluster.machine.base.reducer_registry import KeyedTable, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, audit_view, reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Ms, key_bucket
-from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import Tenancy, TenantUsage, prefix_owner
 from cluster.machine.command_results import DONE, LockResult, Rejected, Result
 from cluster.machine.durable.interrupted_blocks import (
     CHECK_MS,
     RESERVED_MS_MAX,
     Block,
+    may_resume,
     reserved_block,
 )
 from quorate.wire.locks import PLACES_MAX
@@ -156,9 +157,11 @@ class Locks(KeyedTable[str, Lock]):
         del self.by_name[name]
         self.usage.add(prefix_owner(name), -1)
 
-    def may_add(self, state: State, name: str) -> bool:
+    def may_add(self, tenancy: Tenancy, name: str) -> bool:
         """Return whether the table has room for a new lock of this name."""
-        return self.usage.has_room(state, prefix_owner(name), 1, limit=LOCKS_MAX, share=LOCKS_SHARE)
+        return self.usage.has_room(
+            tenancy, prefix_owner(name), 1, limit=LOCKS_MAX, share=LOCKS_SHARE
+        )
 
     def _forget_waiters(self, name: str) -> None:
         old = self.by_name.get(name)
@@ -466,7 +469,7 @@ def expire(state: State, name: str, due_ms: int, effects: Effects) -> None:
 def _reserve(state: State, row: Lock, holder: Holder, effects: Effects) -> bool:
     """Keep an expired lease for the next attempt of its function. Return False if none needs it."""
     block = Block.of(holder.owner)
-    if block is None or len(row.holders) > 1 or row.size > 1 or not block.may_resume(state):
+    if block is None or len(row.holders) > 1 or row.size > 1 or not may_resume(state, block):
         return False
     if holder.owner != block.reservation:
         holder = replace(holder, owner=block.reservation, since_ms=state.now_ms)
@@ -491,23 +494,6 @@ def extend_all_leases(state: State) -> Yielding[None]:
                 _extend(state, state.tables.locks.by_name[row.name], holder, holder.ttl_ms)
 
 
-def _audit_view(state: State, command: SizeLock) -> tuple[str, Any]:
-    row = state.tables.locks.by_name.get(command.name)
-    return f"lock {command.name}", {"size": row.size if row is not None else 1}
-
-
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Release a deleted tenant's locks, so that a new tenant of that name does not wait for them.
-    Below level 12 only their sizes are reset. Running jobs keep their locks."""
-    for row in [row for row in state.tables.locks.rows() if row.name.startswith(f"{tenant}.")]:
-        if state.level >= LEVEL_12:
-            job_holders = tuple(holder for holder in row.holders if not holder.ttl_ms)
-            _grant_to_waiters(state, replace(row, holders=job_holders, queue=(), size=1), effects)
-        elif row.size > 1:
-            size_lock(state, SizeLock(row.name, 1), effects)
-        yield
-
-
 # -- views ---------------------------------------------------------------------------------------
 
 
@@ -529,16 +515,14 @@ def lock_circle(state: State, name: str, owner: str) -> list[str]:
     return state.tables.locks.find_cycle(name, owner)
 
 
-RESOURCE_TYPE = ResourceType(
+LOCK_TYPE = ResourceType(
     name="lock",
     level=LEVEL_6,
     counts_as="locks",
     tables=(Locks,),
     commands=(AcquireLock, RenewLock, ReleaseLock),
     audited={SizeLock: "change"},
-    audit_view=_audit_view,
     of_tenants=("lock",),
-    forget=_delete_tenant_rows,
     refusals={
         Rejected.FULL: (
             "conflict",
@@ -548,3 +532,22 @@ RESOURCE_TYPE = ResourceType(
         )
     },
 )
+
+
+@audit_view(LOCK_TYPE)
+def _describe_lock(state: State, command: SizeLock) -> tuple[str, Any]:
+    row = state.tables.locks.by_name.get(command.name)
+    return f"lock {command.name}", {"size": row.size if row is not None else 1}
+
+
+@tenant_deletion(LOCK_TYPE)
+def _delete_lock_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    """Release a deleted tenant's locks, so that a new tenant of that name does not wait for them.
+    Below level 12 only their sizes are reset. Running jobs keep their locks."""
+    for row in [row for row in state.tables.locks.rows() if row.name.startswith(f"{tenant}.")]:
+        if state.level >= LEVEL_12:
+            job_holders = tuple(holder for holder in row.holders if not holder.ttl_ms)
+            _grant_to_waiters(state, replace(row, holders=job_holders, queue=(), size=1), effects)
+        elif row.size > 1:
+            size_lock(state, SizeLock(row.name, 1), effects)
+        yield

@@ -21,16 +21,14 @@ from cluster.machine.base.feature_levels import (
     LEVEL_18,
     LEVEL_19,
 )
-from cluster.machine.base.named_resources import tenant_row_deleter
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
-from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import Tenancy, TenantUsage, prefix_owner
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics, WorkflowTopics
 
 if TYPE_CHECKING:
-    from cluster.machine.state import State
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 EVENTS_MAX = 100_000
@@ -173,13 +171,13 @@ class Events(KeyedTable[str, Event]):
         self.handled = HandledEvents()  # shared with `Tables`; a mark ends with its event
         self.warm = WarmRows()  # shared with `Tables`
 
-    def has_room(self, state: State, name: str, size: int) -> bool:
-        if not self.has_room_for_name(state, name):
+    def has_room(self, tenancy: Tenancy, name: str, size: int) -> bool:
+        if not self.has_room_for_name(tenancy, name):
             return False
         old = self.by_name.get(name)
         growth = size - (old.size if old is not None else 0)
         return growth <= 0 or self._bytes.has_room(
-            state, prefix_owner(name), growth, limit=BYTES_MAX, share=BYTES_SHARE
+            tenancy, prefix_owner(name), growth, limit=BYTES_MAX, share=BYTES_SHARE
         )
 
     def usage_per_mille(self) -> int:
@@ -187,9 +185,9 @@ class Events(KeyedTable[str, Event]):
         names, size = len(self) - len(self.handled), self._bytes.total - self.handled.total_bytes
         return max(1000 * names // EVENTS_MAX, 1000 * size // BYTES_MAX)
 
-    def has_room_for_name(self, state: State, name: str) -> bool:
+    def has_room_for_name(self, tenancy: Tenancy, name: str) -> bool:
         return name in self.by_name or self._names.has_room(
-            state, prefix_owner(name), 1, limit=EVENTS_MAX, share=EVENTS_SHARE
+            tenancy, prefix_owner(name), 1, limit=EVENTS_MAX, share=EVENTS_SHARE
         )
 
     def put(self, row: Event) -> None:
@@ -243,7 +241,7 @@ class Events(KeyedTable[str, Event]):
         assert self.handled.by_name.keys() <= self.by_name.keys(), "a dropped event has a mark"
 
 
-RESOURCE_TYPE = ResourceType(
+EVENT_TYPE = ResourceType(
     name="event",
     level=LEVEL_6,
     counts_as="events",
@@ -263,8 +261,7 @@ RESOURCE_TYPE = ResourceType(
     },
     commands=(SendEvent, PublishEvent, MakeRoomForEvent),
     sealed={SendEvent: ("payload",), PublishEvent: ("payload",)},
-    reducers=("workflows.event_delivery",),
-    forget=tenant_row_deleter(Events),
+    tenant_prefixed=Events,
     refusals={
         Rejected.FULL: (
             "conflict",

@@ -18,7 +18,7 @@ from cluster.machine.access.tenant_task_names import (
 )
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_5, LEVEL_19
-from cluster.machine.base.reducer_registry import KeyedTable
+from cluster.machine.base.reducer_registry import KeyedTable, audit_view, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Window
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
@@ -207,7 +207,37 @@ def set_control(state: State, command: SetControl, effects: Effects) -> Result:
     return DONE
 
 
-def _audit_view(state: State, command: SetControl) -> tuple[str, Any]:
+QUEUE_TYPE = ResourceType(
+    name="queue",
+    level=LEVEL_5,
+    later={
+        LEVEL_19: (
+            "Control.windows",
+            "Control.timezone",
+            "SetControl.windows",
+            "SetControl.timezone",
+        )
+    },
+    counts_as="definitions",
+    tables=(Controls,),
+    audited={SetControl: "change"},
+    of_tenants=("queue", "task"),
+    refusals={
+        Rejected.FULL: (
+            "conflict",
+            table_full_message(
+                "paused or bounded queues and tasks",
+                CONTROLS_MAX,
+                CONTROLS_SHARE,
+                "Resume one, or remove its bound, first.",
+            ),
+        )
+    },
+)
+
+
+@audit_view(QUEUE_TYPE)
+def _describe_queue(state: State, command: SetControl) -> tuple[str, Any]:
     row = state.tables.controls.find(command.kind, command.name)
     details: dict[str, Any] = {
         "paused_ms": row.paused_ms,
@@ -222,7 +252,8 @@ def _audit_view(state: State, command: SetControl) -> tuple[str, Any]:
     )
 
 
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+@tenant_deletion(QUEUE_TYPE)
+def _delete_queue_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     prefixes: dict[ControlKind, str] = {
         "queue": f"{tenant}.",
         "task": tenant_task_prefix(state, tenant),
@@ -232,35 +263,3 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
             reset = SetControl(row.kind, row.name, paused=False, note="", jobs_max=0, windows=())
             set_control(state, reset, effects)
             yield
-
-
-RESOURCE_TYPE = ResourceType(
-    name="queue",
-    level=LEVEL_5,
-    later={
-        LEVEL_19: (
-            "Control.windows",
-            "Control.timezone",
-            "SetControl.windows",
-            "SetControl.timezone",
-        )
-    },
-    reducers=("control_changes",),
-    counts_as="definitions",
-    tables=(Controls,),
-    audited={SetControl: "change"},
-    audit_view=_audit_view,
-    of_tenants=("queue", "task"),
-    forget=_delete_tenant_rows,
-    refusals={
-        Rejected.FULL: (
-            "conflict",
-            table_full_message(
-                "paused or bounded queues and tasks",
-                CONTROLS_MAX,
-                CONTROLS_SHARE,
-                "Resume one, or remove its bound, first.",
-            ),
-        )
-    },
-)

@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
-from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.reducer_registry import audit_view, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_sequence
@@ -158,12 +158,7 @@ def set_shard_change(state: State, command: SetShardChange, effects: Effects) ->
     return DONE
 
 
-def _audit_view(state: State, command: Any) -> tuple[str, Any]:
-    row = shard_map(state)
-    return "shard map", None if row is None else {"key": row.key, "cells": row.cells}
-
-
-RESOURCE_TYPE = ResourceType(
+SHARD_MAP_TYPE = ResourceType(
     name="shard map",
     level=LEVEL_17,
     counts_as="definitions",
@@ -171,7 +166,6 @@ RESOURCE_TYPE = ResourceType(
     commands=(SetShardChange,),
     later={LEVEL_18: (ShardChanges, SetShardChange)},
     audited={StoreShardMap: "change"},
-    audit_view=_audit_view,
     refusals={
         Rejected.STALE_VERSION: (
             "conflict",
@@ -179,3 +173,9 @@ RESOURCE_TYPE = ResourceType(
         ),
     },
 )
+
+
+@audit_view(SHARD_MAP_TYPE)
+def _describe_shard_map(state: State, command: Any) -> tuple[str, Any]:
+    row = shard_map(state)
+    return "shard map", None if row is None else {"key": row.key, "cells": row.cells}

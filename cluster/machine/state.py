@@ -1,12 +1,10 @@
-"""The root object of the replicated state, with the job transitions that many reducers share."""
+"""The root object of the replicated state."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
-from msgspec.structs import replace
-
-from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_18, LEVEL_19
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_18, LEVEL_19
 from cluster.machine.command_results import Result, Submitted
-from cluster.machine.effects import Effects, Finished
+from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     LEVEL_5,
@@ -16,14 +14,7 @@ from cluster.machine.feature_level_support import (
     LEVEL_12,
     LEVEL_13,
 )
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.checkpoints import move_checkpoint_to_letter
-from cluster.machine.jobs.dead_letters import DeadJob
-from cluster.machine.jobs.ending.side_data_for_history import with_side_data
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
-from cluster.machine.jobs.per_job_cost_totals import with_cost
-from cluster.machine.limits.circuit_breakers import end_probe
 from cluster.machine.tables import Job, Tables, Totals, copy_row
 from cluster.machine.time.forward_jump_records import ForwardJump
 from cluster.machine.time.replicated_timers import Timers
@@ -160,6 +151,20 @@ class State(metaclass=AutoSlots):
         """The version for a newly created resource. It is higher than that of any deleted one."""
         return max(self.versions_from, self.max_deleted_version) + 1
 
+    def tenant_names(self) -> Collection[str]:
+        """Return the tenants of all cells. Below level 14, these are the tenants with API keys.
+
+        An API key also counts without a record, because `home` may be at a lower level than this
+        cell, or may have got the key of a deleted tenant back from a backup.
+        """
+        tables = self.tables
+        keys = tables.keys
+        if self.level < LEVEL_14:
+            return keys.tenants
+        if keys.all_tenants is None:
+            keys.all_tenants = tables.tenant_records.names_with(keys.tenants)
+        return keys.all_tenants
+
     def first_attempt(self, job_id: int) -> int:
         """Return the number of a job's first attempt, which is above 1 for jobs from a backup."""
         return self.attempts_from + 1 if job_id < self.first_id_after_restore else 1
@@ -200,89 +205,3 @@ class State(metaclass=AutoSlots):
     def lock_changed(self, name: str) -> None:
         if self.tables.lock_queues.by_job:
             self.locks_changed[name] = None
-
-    def release_worker(self, job: Job) -> None:
-        """End a running job's attempt: release its timer, its key limits and its worker's slot."""
-        if self.tables.lock_queues.by_job:
-            self.attempts_ended.append(job.id)
-        if self.tables.run_times_ms is not None:
-            took_ms = self.now_ms - job.started_ms
-            if self.tables.spending:
-                took_ms -= self.tables.spending.use_of(job).slotless_ms
-            self.tables.run_times_ms.append((job.id, took_ms))
-        self.timers.release(job)
-        if self.tables.job_keys.jobs:
-            self.tables.job_keys.end(job.id, job.worker_id)
-            if self.tables.limits.has_keys_in_code:
-                self.tables.declared_limits.count_keys(job.spec_row.lane, (job.id,), -1)
-        if self.tables.breakers.probes:
-            end_probe(self, job.id)
-        worker = self.tables.workers.get(job.worker_id)
-        if worker is not None:
-            worker.running.pop(job.id, None)
-
-    def finish(self, job: Job, state_after: int, finished: Finished, effects: Effects) -> None:
-        """Remove a job from the live tables in its final state, and report it. This must not
-        fail."""
-        tables = self.tables
-        if tables.job_keys.jobs or tables.lock_queues.by_job or tables.job_notes.by_job:
-            finished = with_side_data(tables, finished)
-        if tables.spending:
-            finished = with_cost(tables, finished, is_dead=state_after == lifecycle.FAILED)
-        tables.count_by_spec(job.spec_row, job.state, -1)
-        job.state = state_after
-        if job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
-            job.run_at_ms = self.now_ms  # it was waiting for other jobs
-        extra = job.extra
-        if extra is not None:
-            self.timers.release_extra(extra)
-            if extra.unique_key:
-                release_unique(self, extra, job.id, state_after == lifecycle.COMPLETED)
-            if extra.schedule_id:
-                self.runs_ended.append(job)
-        if state_after != lifecycle.FAILED:  # a dead letter keeps its side data
-            if tables.job_keys.jobs:
-                tables.job_keys.drop(job.id)
-            if finished.notes:
-                tables.job_notes.take(job.id)
-            if tables.checkpoints.states:
-                tables.checkpoints.drop(job.id)
-            if tables.functions.by_job:
-                self.end_functions([job], effects)
-        elif tables.functions.by_job:
-            tables.functions.note_cancelled_waits(job.id, self)
-            tables.functions.close_all(job.id)
-            job.spec_row.queue.suspended.discard(job.id)
-            tables.lock_holders.drop(job.id)
-        tables.jobs.remove(job.id)
-        tables.release_spec(job.spec_row)
-        effects.jobs_finished.append(finished)
-
-    def end_functions(self, jobs: Sequence[Job], effects: Effects) -> None:
-        """Remove the step journals of these finished jobs and report them as effects."""
-        functions = self.tables.functions
-        for job in jobs:
-            if job.spec_row.queue.suspended:
-                job.spec_row.queue.suspended.discard(job.id)
-            if job.id in functions.by_job and functions.by_job[job.id].waits:
-                functions.note_cancelled_waits(job.id, self)
-            if job.id in functions.by_job and (ended := functions.drop(job.id)) is not None:
-                if self.level >= LEVEL_15 and (undos := self.tables.callers.unused_undos(job.id)):
-                    ended = replace(ended, unused_undos=undos)
-                if job.id in self.tables.loose_ends.by_job:
-                    self.tables.loose_ends.note_end(self, job, ended)
-                effects.functions_ended.append((job, ended))
-
-    def dead_letter(self, job: Job, finished: Finished, effects: Effects) -> None:
-        """Finish a job as failed and keep it as a dead letter. The leader's pruner limits their
-        number."""
-        self.finish(job, lifecycle.FAILED, finished, effects)
-        self.totals.failed += 1
-        letter = DeadJob(
-            job, finished.finished_ms, finished.error_type, finished.error_message, finished.log
-        )
-        self.tables.dead.add(letter)
-        if job.id in self.tables.loose_ends.by_job:
-            self.tables.loose_ends.note_end(self, job, self.tables.functions.find(job.id))
-        if self.tables.checkpoints.states:
-            move_checkpoint_to_letter(self, job.id)

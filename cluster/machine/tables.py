@@ -402,6 +402,9 @@ class Tables(metaclass=AutoSlots):
         )
         return chain.from_iterable(table.expiries() for table in tables)
 
+    def is_live_or_dead(self, job_id: int) -> bool:
+        return job_id in self.jobs or job_id in self.dead
+
     def add_run(self, schedule_id: str, job_id: int) -> None:
         self.runs.setdefault(schedule_id, {})[job_id] = None
 

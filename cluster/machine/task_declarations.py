@@ -112,7 +112,7 @@ def _audit_fields(row: Declaration) -> dict[str, int]:
     return {"version": row.version}
 
 
-RESOURCE_TYPE = named_resource_type(
+DECLARATION_TYPE = named_resource_type(
     "declaration",
     LEVEL_12,
     Declarations,

@@ -17,10 +17,10 @@ from cluster.machine.base.named_resources import (
     Delete,
     NamedTable,
     ResourceName,
+    delete_prefixed_rows,
     named_table_errors,
-    tenant_row_deleter,
 )
-from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.reducer_registry import reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
@@ -293,22 +293,11 @@ def delete_template(state: State, command: DeleteTemplate, effects: Effects) -> 
     return DONE
 
 
-def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Delete a deleted tenant's templates and its access to shared ones, because its name may be
-    reused."""
-    yield from tenant_row_deleter(Templates)(state, tenant, effects)
-    table = templates(state)
-    for row in map(table.find, [*table.shared]):
-        if row is not None and tenant in row.shared:
-            table.put(replace(row, shared=tuple(each for each in row.shared if each != tenant)))
-        yield
-
-
 def _audit_fields(row: Template) -> dict[str, object]:
     return {"active": row.active, "tags": row.tags, "shared": row.shared}
 
 
-RESOURCE_TYPE = ResourceType(
+TEMPLATE_TYPE = ResourceType(
     name="template",
     level=LEVEL_10,
     counts_as="definitions",
@@ -322,7 +311,6 @@ RESOURCE_TYPE = ResourceType(
     },
     shown=_audit_fields,
     of_tenants=("template",),
-    forget=_forget_tenant,
     sealed={StoreTemplate: ("content",)},
     refusals={
         **named_table_errors("template", "unknown_template", Templates),
@@ -335,3 +323,15 @@ RESOURCE_TYPE = ResourceType(
         ),
     },
 )
+
+
+@tenant_deletion(TEMPLATE_TYPE)
+def _delete_template_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    """Delete a deleted tenant's templates and its access to shared ones, because its name may be
+    reused."""
+    yield from delete_prefixed_rows(state, Templates, tenant)
+    table = templates(state)
+    for row in map(table.find, [*table.shared]):
+        if row is not None and tenant in row.shared:
+            table.put(replace(row, shared=tuple(each for each in row.shared if each != tenant)))
+        yield

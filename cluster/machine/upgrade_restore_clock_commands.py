@@ -7,6 +7,7 @@ from msgspec import Meta, Struct
 
 from cluster.machine.access.api_keys import EndGrace
 from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_5, LEVEL_6, LEVEL_12, LEVEL_14
+from cluster.machine.base.reducer_registry import audit_view
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 
@@ -60,13 +61,7 @@ class SetTimeBack(Struct, array_like=True, frozen=True, gc=False, tag=30):
     setbacks: Count
 
 
-def _audit_view(state: State, command: Any) -> tuple[str, Any]:
-    opening = state.tables.access.opening
-    grace_ms = opening.grace_until_ms if opening is not None else 0
-    return "cluster", {"level": state.level, "now_ms": state.now_ms, "grace_until_ms": grace_ms}
-
-
-RESOURCE_TYPE = ResourceType(
+CLUSTER_TYPE = ResourceType(
     name="cluster",
     level=BASE_LEVEL,
     later={
@@ -77,10 +72,11 @@ RESOURCE_TYPE = ResourceType(
     },
     commands=(BeginLife, BeginFencedLife, BeginGeneration, SetPublicIdSecret),
     audited={RaiseLevel: "upgrade", SetTimeBack: "correct time", EndGrace: "end grace"},
-    reducers=(
-        "ids_after_restore",
-        "time.state_timestamp_correction",
-        "feature_level_upgrade",
-    ),
-    audit_view=_audit_view,
 )
+
+
+@audit_view(CLUSTER_TYPE)
+def _describe_cluster(state: State, command: Any) -> tuple[str, Any]:
+    opening = state.tables.access.opening
+    grace_ms = opening.grace_until_ms if opening is not None else 0
+    return "cluster", {"level": state.level, "now_ms": state.now_ms, "grace_until_ms": grace_ms}

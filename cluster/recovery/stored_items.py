@@ -9,7 +9,6 @@ from zlib import crc32
 from msgspec.structs import asdict, replace
 
 from cluster.machine import cells, views
-from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.imports.commands import (
@@ -257,7 +256,7 @@ def _command(tail: Tail, items: list[Item], tenants: set[str]) -> ImportLost:
         tail.first_ms,
         tail.state.now_ms,
         {key: tail.requests[key] for item in items for key in _request_keys(item) if key},
-        tuple(owner for owner in owners if owner in tenant_names(tail.state)),
+        tuple(owner for owner in owners if owner in tail.state.tenant_names()),
         tuple(row for row in map(tables.payload_keys.find, owners) if row is not None),
     )
 

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from cluster.machine import views
-from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
 from quorate.wire.cluster import WARNINGS_HEADER
 from tests.cells.cell_rig import Cells, running_cells, until
@@ -69,7 +68,7 @@ async def test_a_restore_of_home_brings_a_deleted_tenant_back_with_its_settings(
     backup = await cells.backup("home")
     await cells.must("home", "DELETE", "/v1/tenants/red")
     await asyncio.sleep(COPY_SECONDS)
-    assert not any(tenant_names(node.raft.state) for node in cells.nodes.values())
+    assert not any(node.raft.state.tenant_names() for node in cells.nodes.values())
     await restore(cells, "home", backup)
     await assert_is_set_up(cells, "home", key)
 

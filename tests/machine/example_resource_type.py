@@ -34,6 +34,6 @@ class Snippets(NamedTable[Snippet]):
     rows_max, rows_share = 3, 1
 
 
-RESOURCE_TYPE = named_resource_type(
+SNIPPET_TYPE = named_resource_type(
     "snippet", LEVEL_9 + 1, Snippets, PutSnippet, DeleteSnippet, sealed={PutSnippet: ("text",)}
 )

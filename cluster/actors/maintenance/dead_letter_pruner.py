@@ -18,7 +18,6 @@ from cluster.actors.chore_scheduler import next_slice
 from cluster.actors.durable_step_backpressure import NEW_FUNCTIONS_MARK, StepCapacity
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
-from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.commands import PurgeDead
 from cluster.machine.durable.step_journal import Function
@@ -119,7 +118,7 @@ class DeadLetterPruner(Actor):
         """Return how many dead letters to purge from each queue."""
         tables = self._raft.state.tables
         if len(tables.dead) > self._total_max:
-            queues, tenants = tables.dead.by_queue, tenant_names(self._raft.state)
+            queues, tenants = tables.dead.by_queue, self._raft.state.tenant_names()
             return purge_counts_by_tenant(queues, tenants, self._queue_max, self._total_max)
         counts = {name: len(tables.dead.by_queue.get(name, ())) for name in self._queues_to_check}
         return {

@@ -21,6 +21,7 @@ from cluster.machine.schedules.ledger import (
     UNRECORDED,
     Interval,
     by_time,
+    ledger_capacity,
     without,
 )
 from cluster.machine.schedules.ledger_updates import ledger_of
@@ -65,7 +66,7 @@ class IntervalPlanner:
         self.row, self.ledger = row, ledger_of(state, row)
         self._plan = plan or row.plan
         self._calendars = views.calendar_days(state)
-        self._recorded_max = min(state.tables.ledgers.capacity(state, self.ledger), recorded_max)
+        self._recorded_max = min(ledger_capacity(state, self.ledger), recorded_max)
 
     def _midnight(self, day: int) -> int:
         return load_zone(self._plan.timezone).instant_s(day * 86_400) * 1000

@@ -5,7 +5,6 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from itertools import chain
 from typing import NamedTuple
 
-from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.shared_value_types import WorkerSpec
@@ -264,7 +263,7 @@ class LabelledPools:
     registered workers, or those of its last workers if none is registered."""
 
     def __init__(self, state: State) -> None:
-        self._tenants = tenant_names(state)
+        self._tenants = state.tenant_names()
         self._owners: dict[PoolKey, Owner] = {}
         self._queues: dict[Owner, dict[str, None]] = {}
         self._pools: dict[Owner, PoolKey] = {}

@@ -18,7 +18,7 @@ from cluster.machine.access.tenant_records import (
     tenants_max,
 )
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_16, LEVEL_18
-from cluster.machine.base.reducer_registry import KeyedTable, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, audit_view, reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_sequence
@@ -324,29 +324,7 @@ def end_grace(state: State, command: EndGrace, effects: Effects) -> Result:
     return DONE
 
 
-def _audit_view(state: State, command: Any) -> tuple[str, Any]:
-    key_id = command.id if isinstance(command, RotateKey | RevokeKey) else command.key.id
-    row = state.tables.keys.find(key_id)
-    return f"key {key_id}", row and {
-        "name": row.name,
-        "role": row.role,
-        "tenant": row.tenant,
-        "queues": row.queues,
-        "payloads": row.sees_payloads,
-        "expires_ms": row.expires_ms,
-        "old_until_ms": row.old_until_ms,
-        **({"answers": True} if row.may_answer else {}),
-    }
-
-
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    keys = state.tables.keys
-    for key_id in [row.id for row in keys.rows() if row.tenant == tenant]:
-        keys.drop(key_id)
-        yield
-
-
-RESOURCE_TYPE = ResourceType(
+KEY_TYPE = ResourceType(
     name="key",
     level=LEVEL_6,
     counts_as="definitions",
@@ -361,8 +339,6 @@ RESOURCE_TYPE = ResourceType(
         RotateKey: "rotate",
         RevokeKey: "revoke",
     },
-    audit_view=_audit_view,
-    forget=_delete_tenant_rows,
     refusals={
         Rejected.UNKNOWN_KEY: ("unknown_key", "no key has this id"),
         Rejected.FULL: (
@@ -377,3 +353,27 @@ RESOURCE_TYPE = ResourceType(
         ),
     },
 )
+
+
+@audit_view(KEY_TYPE)
+def _describe_key(state: State, command: Any) -> tuple[str, Any]:
+    key_id = command.id if isinstance(command, RotateKey | RevokeKey) else command.key.id
+    row = state.tables.keys.find(key_id)
+    return f"key {key_id}", row and {
+        "name": row.name,
+        "role": row.role,
+        "tenant": row.tenant,
+        "queues": row.queues,
+        "payloads": row.sees_payloads,
+        "expires_ms": row.expires_ms,
+        "old_until_ms": row.old_until_ms,
+        **({"answers": True} if row.may_answer else {}),
+    }
+
+
+@tenant_deletion(KEY_TYPE)
+def _delete_key_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    keys = state.tables.keys
+    for key_id in [row.id for row in keys.rows() if row.tenant == tenant]:
+        keys.drop(key_id)
+        yield

@@ -9,16 +9,15 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
 
-from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.feature_levels import LEVEL_17
-from cluster.machine.base.reducer_registry import KeyedTable, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Ms
-from cluster.machine.base.tenant_row_quotas import TenantUsage
+from cluster.machine.base.tenant_row_quotas import Tenancy, TenantUsage
 from cluster.machine.command_results import DONE, Result
 
 if TYPE_CHECKING:
-    from cluster.machine.access.api_keys import Key
+    from cluster.machine.access.api_keys import Key, Keys
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
 
@@ -72,8 +71,8 @@ class LastUses(KeyedTable[str, LastUse]):
     def put(self, row: LastUse) -> None:
         self._rows[row.id] = row
 
-    def drop_deleted_keys(self, state: State) -> None:
-        for key_id in [each for each in self._rows if state.tables.keys.find(each) is None]:
+    def drop_deleted_keys(self, keys: Keys) -> None:
+        for key_id in [each for each in self._rows if keys.find(each) is None]:
             del self._rows[key_id]
 
 
@@ -110,9 +109,9 @@ class RevokedKeys(KeyedTable[str, RevokedKey]):
             for key_id in [row.id for row in self._rows.values() if row.tenant == tenant]:
                 self.drop(key_id)
 
-    def make_room(self, state: State, tenant: str) -> bool:
+    def make_room(self, tenancy: Tenancy, tenant: str) -> bool:
         """Return whether there is room for a row. A full table drops the tenant's oldest one."""
-        if self.usage.has_room(state, tenant, 1, limit=REVOKED_MAX, share=REVOKED_SHARE):
+        if self.usage.has_room(tenancy, tenant, 1, limit=REVOKED_MAX, share=REVOKED_SHARE):
             return True
         oldest = next((row for row in self._rows.values() if row.tenant == tenant), None)
         if oldest is not None:
@@ -126,7 +125,7 @@ def remember_revoked(state: State, key: Key) -> None:
     is_long_expired = 0 < key.expires_ms <= state.now_ms - REVOKED_RETENTION_MS
     if state.level < LEVEL_17 or is_ended_session or is_long_expired:
         return
-    if key.tenant and key.tenant not in tenant_names(state):
+    if key.tenant and key.tenant not in state.tenant_names():
         return  # The tenant was deleted.
     table = state.tables[RevokedKeys]
     table.drop(key.id)  # A restore of `home` can bring a revoked key back.
@@ -143,23 +142,23 @@ def store_key_uses(state: State, command: StoreKeyUses, effects: Effects) -> Res
         old = table.find(use.id)
         if old is None or old.at_ms < use.at_ms:
             table.put(LastUse(use.id, use.at_ms, use.address, state.now_ms))
-    table.drop_deleted_keys(state)
+    table.drop_deleted_keys(state.tables.keys)
     state.tables[RevokedKeys].drop_outdated(state.now_ms)
     return DONE
 
 
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """The tenant's keys are gone by now, because their resource type comes first."""
-    state.tables[LastUses].drop_deleted_keys(state)
-    state.tables[RevokedKeys].drop_tenant(tenant)
-    yield
-
-
-RESOURCE_TYPE = ResourceType(
+KEY_USE_TYPE = ResourceType(
     name="key use",
     level=LEVEL_17,
     counts_as="definitions",
     tables=(LastUses, RevokedKeys),
     commands=(StoreKeyUses,),
-    forget=_delete_tenant_rows,
 )
+
+
+@tenant_deletion(KEY_USE_TYPE)
+def _delete_key_use_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    """The tenant's keys are gone by now, because their resource type comes first."""
+    state.tables[LastUses].drop_deleted_keys(state.tables.keys)
+    state.tables[RevokedKeys].drop_tenant(tenant)
+    yield

@@ -20,7 +20,7 @@ from cluster.machine.access.tenant_records import (
     tenants_max,
 )
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
-from cluster.machine.base.reducer_registry import KeyedTable, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, audit_view, reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -92,7 +92,19 @@ def set_payload_key(state: State, command: SetPayloadKey, effects: Effects) -> R
     return DONE
 
 
-def _audit_view(state: State, command: SetPayloadKey) -> tuple[str, Any]:
+PAYLOAD_KEY_TYPE = ResourceType(
+    name="payload key",
+    level=LEVEL_6,
+    counts_as="definitions",
+    tables=(PayloadKeys,),
+    audited={SetPayloadKey: "encrypt"},
+    tenants=("payload key of",),
+    refusals={Rejected.FULL: ("conflict", TOO_MANY_TENANTS)},
+)
+
+
+@audit_view(PAYLOAD_KEY_TYPE)
+def _describe_payload_key(state: State, command: SetPayloadKey) -> tuple[str, Any]:
     row = state.tables[PayloadKeys].find(command.tenant)
     details = row and {
         "used": row.is_used,
@@ -102,19 +114,7 @@ def _audit_view(state: State, command: SetPayloadKey) -> tuple[str, Any]:
     return f"payload key of {command.tenant}", details
 
 
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+@tenant_deletion(PAYLOAD_KEY_TYPE)
+def _delete_payload_key_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     state.tables[PayloadKeys].forget(tenant)
     yield
-
-
-RESOURCE_TYPE = ResourceType(
-    name="payload key",
-    level=LEVEL_6,
-    counts_as="definitions",
-    tables=(PayloadKeys,),
-    audited={SetPayloadKey: "encrypt"},
-    audit_view=_audit_view,
-    tenants=("payload key of",),
-    forget=_delete_tenant_rows,
-    refusals={Rejected.FULL: ("conflict", TOO_MANY_TENANTS)},
-)

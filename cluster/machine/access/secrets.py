@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
-from cluster.machine.base.named_resources import NamedTable, tenant_row_deleter
-from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.named_resources import NamedTable, delete_prefixed_rows
+from cluster.machine.base.reducer_registry import audit_view, reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.base.tenant_row_quotas import table_full_message
@@ -132,27 +132,14 @@ def tasks_bound_to(state: State, name: str) -> tuple[str, ...] | None:
     return None if binding is None else binding.tasks
 
 
-def _audit_view(state: State, command: SetSecret | BindSecret) -> tuple[str, Any]:
-    row, tasks = state.tables[Secrets].find(command.name), tasks_bound_to(state, command.name)
-    bound = {} if tasks is None else {"tasks": list(tasks)}
-    return f"secret {command.name}", row and {"changed_ms": row.changed_ms, **bound}
-
-
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    yield from tenant_row_deleter(Secrets)(state, tenant, effects)
-    yield from tenant_row_deleter(SecretBindings)(state, tenant, effects)
-
-
-RESOURCE_TYPE = ResourceType(
+SECRET_TYPE = ResourceType(
     name="secret",
     level=LEVEL_6,
     later={LEVEL_12: (SecretBindings, BindSecret)},
     counts_as="definitions",
     tables=(Secrets, SecretBindings),
     audited={SetSecret: "store", BindSecret: "store"},
-    audit_view=_audit_view,
     of_tenants=("secret",),
-    forget=_delete_tenant_rows,
     refusals={
         Rejected.UNKNOWN_SECRET: ("unknown_secret", "no secret has this name"),
         Rejected.FULL: (
@@ -161,3 +148,16 @@ RESOURCE_TYPE = ResourceType(
         ),
     },
 )
+
+
+@audit_view(SECRET_TYPE)
+def _describe_secret(state: State, command: SetSecret | BindSecret) -> tuple[str, Any]:
+    row, tasks = state.tables[Secrets].find(command.name), tasks_bound_to(state, command.name)
+    bound = {} if tasks is None else {"tasks": list(tasks)}
+    return f"secret {command.name}", row and {"changed_ms": row.changed_ms, **bound}
+
+
+@tenant_deletion(SECRET_TYPE)
+def _delete_secret_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    yield from delete_prefixed_rows(state, Secrets, tenant)
+    yield from delete_prefixed_rows(state, SecretBindings, tenant)

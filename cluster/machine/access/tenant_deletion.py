@@ -4,11 +4,15 @@ The tenant's jobs, schedules and workflows have already ended; see
 `services/tenants/encryption_and_deletion`.
 """
 
+from collections.abc import Iterator
+
 from cluster.machine import cells
 from cluster.machine.access.tenant_records import delete_record
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.base.feature_levels import LEVEL_16
-from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.named_resources import delete_prefixed_rows
+from cluster.machine.base.reducer_registry import TENANT_DELETIONS, reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.effects import Effects
@@ -24,9 +28,7 @@ DELETIONS_PER_YIELD = 500
 def drop_tenant(state: State, command: DropTenant, effects: Effects) -> Yielding[Result]:
     tenant = command.tenant
     for resource_type in RESOURCE_TYPES:
-        for count, _ in enumerate(
-            resource_type.forget(state, tenant, effects) if resource_type.forget else ()
-        ):
+        for count, _ in enumerate(_delete_rows(state, resource_type, tenant, effects)):
             if count % DELETIONS_PER_YIELD == 0:
                 yield
     delete_record(state, tenant, has_cells=cells.identity(state) is not None)
@@ -36,3 +38,12 @@ def drop_tenant(state: State, command: DropTenant, effects: Effects) -> Yielding
         table.add(Erasure(table.last_number + 1, state.now_ms, tenant, deletes_tenant=True))
         effects.erasures_changed = True
     return DONE
+
+
+def _delete_rows(
+    state: State, resource_type: ResourceType, tenant: str, effects: Effects
+) -> Iterator[None]:
+    if resource_type.tenant_prefixed is not None:
+        yield from delete_prefixed_rows(state, resource_type.tenant_prefixed, tenant)
+    if resource_type.name in TENANT_DELETIONS:
+        yield from TENANT_DELETIONS[resource_type.name](state, tenant, effects)

@@ -94,21 +94,6 @@ def tenants_max(state: State) -> int:
     return TENANTS_MAX if state.level >= LEVEL_12 else TENANTS_MAX_BEFORE_ISOLATION
 
 
-def tenant_names(state: State) -> Collection[str]:
-    """Return the tenants of all cells. Below level 14, these are the tenants with API keys.
-
-    An API key also counts without a record, because `home` may be at a lower level than this cell,
-    or may have got the key of a deleted tenant back from a backup.
-    """
-    tables = state.tables
-    keys = tables.keys
-    if state.level < LEVEL_14:
-        return keys.tenants
-    if keys.all_tenants is None:
-        keys.all_tenants = tables.tenant_records.names_with(keys.tenants)
-    return keys.all_tenants
-
-
 def has_settings(state: State, name: str) -> bool:
     """Return whether this cell has a quota or a usable data key under this name."""
     tables = state.tables

@@ -18,7 +18,7 @@ from cluster.machine.access.tenant_records import (
     tenants_max,
 )
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_14
-from cluster.machine.base.reducer_registry import KeyedTable, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, audit_view, reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType, all_but_name
 from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -100,7 +100,21 @@ def set_quotas(state: State, command: SetQuotas, effects: Effects) -> Result:
     return DONE
 
 
-def _audit_view(state: State, command: SetQuotas | DropTenant) -> tuple[str, Any]:
+TENANT_TYPE = ResourceType(
+    name="tenant",
+    level=LEVEL_6,
+    counts_as="definitions",
+    tables=(Tenants, TenantRecords),
+    commands=(CopyTenants,),
+    later={LEVEL_14: (TenantRecords, CopyTenants)},
+    audited={SetQuotas: "change", DropTenant: "delete"},
+    tenants=("tenant",),
+    refusals={Rejected.FULL: ("conflict", TOO_MANY_TENANTS)},
+)
+
+
+@audit_view(TENANT_TYPE)
+def _describe_tenant(state: State, command: SetQuotas | DropTenant) -> tuple[str, Any]:
     tables = state.tables
     if isinstance(command, SetQuotas):
         row = tables.tenants.find(command.tenant.name)
@@ -112,22 +126,7 @@ def _audit_view(state: State, command: SetQuotas | DropTenant) -> tuple[str, Any
     return f"tenant {command.tenant}", details
 
 
+@tenant_deletion(TENANT_TYPE)
 def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     state.tables.tenants.drop(tenant)
     yield
-
-
-RESOURCE_TYPE = ResourceType(
-    name="tenant",
-    level=LEVEL_6,
-    counts_as="definitions",
-    tables=(Tenants, TenantRecords),
-    commands=(CopyTenants,),
-    later={LEVEL_14: (TenantRecords, CopyTenants)},
-    audited={SetQuotas: "change", DropTenant: "delete"},
-    reducers=("access.tenant_deletion", "access.tenant_copies"),
-    audit_view=_audit_view,
-    tenants=("tenant",),
-    forget=_delete_tenant_rows,
-    refusals={Rejected.FULL: ("conflict", TOO_MANY_TENANTS)},
-)

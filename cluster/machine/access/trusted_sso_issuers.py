@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster.machine.access.role_types import Role
 from cluster.machine.base.feature_levels import LEVEL_6
-from cluster.machine.base.reducer_registry import KeyedTable, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, audit_view, reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType, all_but_name
 from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -100,24 +100,24 @@ def set_sign_on(state: State, command: SetSignOn, effects: Effects) -> Result:
     return DONE
 
 
-def _audit_view(state: State, command: SetSignOn) -> tuple[str, Any]:
-    row = state.tables[SignOns].find(command.sign_on.name)
-    return f"sign-on {command.sign_on.name}", row and all_but_name(row)
-
-
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Remove all grants for a deleted tenant, so that no sign-on issues keys for it."""
-    state.tables[SignOns].drop_grants(tenant)
-    yield
-
-
-RESOURCE_TYPE = ResourceType(
+SIGN_ON_TYPE = ResourceType(
     name="sign-on",
     level=LEVEL_6,
     counts_as="definitions",
     tables=(SignOns,),
     audited={SetSignOn: "change"},
-    audit_view=_audit_view,
-    forget=_delete_tenant_rows,
     refusals={Rejected.UNKNOWN_SIGN_ON: ("unknown_sign_on", "no sign-on has this name")},
 )
+
+
+@audit_view(SIGN_ON_TYPE)
+def _describe_sign_on(state: State, command: SetSignOn) -> tuple[str, Any]:
+    row = state.tables[SignOns].find(command.sign_on.name)
+    return f"sign-on {command.sign_on.name}", row and all_but_name(row)
+
+
+@tenant_deletion(SIGN_ON_TYPE)
+def _delete_sign_on_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    """Remove all grants for a deleted tenant, so that no sign-on issues keys for it."""
+    state.tables[SignOns].drop_grants(tenant)
+    yield

@@ -14,7 +14,6 @@ from cluster.machine.access.tenant_records import (
     NO_TENANT,
     has_settings,
     names_with_settings,
-    tenant_names,
 )
 from cluster.machine.access.trusted_sso_issuers import SignOns
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
@@ -32,13 +31,13 @@ def payload_keys(state: State) -> PayloadKeys:
 def is_tenant(state: State, name: str) -> bool:
     """Return whether a tenant of this name exists in any cell. Settings count as well, because
     tenants have no records below feature level 14."""
-    return name != NO_TENANT and (name in tenant_names(state) or has_settings(state, name))
+    return name != NO_TENANT and (name in state.tenant_names() or has_settings(state, name))
 
 
 def has_tenants(state: State) -> bool:
     """Return whether `is_tenant` is true for any name."""
     tables = state.tables
-    if tenant_names(state):
+    if state.tenant_names():
         return True
     if not (tables.payload_keys or tables.tenants or tables.limits.tenants):
         return False
@@ -53,7 +52,7 @@ def has_tenants(state: State) -> bool:
 def tenants(state: State) -> set[str]:
     """Return the tenants that live in this cell, and `default` if it has settings."""
     own_cell = cells.own_cell(state)
-    names = {name for name in tenant_names(state) if cells.cell_of(state, name) == own_cell}
+    names = {name for name in state.tenant_names() if cells.cell_of(state, name) == own_cell}
     return names | names_with_settings(state)
 
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster.machine.alerts.table import escalations
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9
-from cluster.machine.base.named_resources import NamedTable, ResourceName, tenant_row_deleter
+from cluster.machine.base.named_resources import NamedTable, ResourceName
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import SEALED_GROWTH, ResourceType
 from cluster.machine.base.schedule_timing_types import Ms
@@ -99,7 +99,7 @@ def channels(state: State) -> Channels:
     return state.tables.channels
 
 
-RESOURCE_TYPE = ResourceType(
+CHANNEL_TYPE = ResourceType(
     name="channel",
     level=LEVEL_6,
     later={LEVEL_9: (NoteDelivery,)},
@@ -110,7 +110,7 @@ RESOURCE_TYPE = ResourceType(
     # The audit trail omits the URL and the credentials, which are secret.
     shown=lambda row: {"kind": row.kind, "changed_ms": row.changed_ms},
     of_tenants=("channel",),
-    forget=tenant_row_deleter(Channels),
+    tenant_prefixed=Channels,
     sealed={SetChannel: ("url", "secret", "sender", "receivers")},
     refusals={
         Rejected.IN_USE: (

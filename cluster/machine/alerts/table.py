@@ -19,7 +19,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_18,
 )
 from cluster.machine.base.named_resources import NamedTable, ResourceName
-from cluster.machine.base.reducer_registry import KeyedTable, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, audit_view, reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType, all_but_name
 from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
@@ -353,7 +353,38 @@ def incident_responses(state: State) -> IncidentResponses:
     return state.tables[IncidentResponses]
 
 
-def _audit_view(
+ALERT_TYPE = ResourceType(
+    name="alert",
+    level=LEVEL_6,
+    later={
+        LEVEL_9: ("MoveIncident.key", "MoveIncident.notified"),
+        LEVEL_12: (
+            Escalations,
+            IncidentResponses,
+            SetEscalatingAlert,
+            AcknowledgeIncident,
+            EscalateIncident,
+        ),
+        LEVEL_14: (DescribeIncident,),
+        LEVEL_15: ("Incident.causes", "MoveIncident.causes", "DescribeIncident.causes"),
+        LEVEL_18: ("Incident.reason",),
+    },
+    counts_as="definitions",
+    tables=(Alerts, Incidents, Escalations, IncidentResponses),
+    commands=(MoveIncident, DescribeIncident, NoteSuccess, EscalateIncident),
+    audited={SetAlert: "change", SetEscalatingAlert: "change", AcknowledgeIncident: "acknowledge"},
+    of_tenants=("alert",),
+    refusals={
+        Rejected.FULL: (
+            "conflict",
+            table_full_message("alerts", Alerts.rows_max, Alerts.rows_share),
+        )
+    },
+)
+
+
+@audit_view(ALERT_TYPE)
+def _describe_alert(
     state: State, command: SetAlert | SetEscalatingAlert | AcknowledgeIncident
 ) -> tuple[str, Any]:
     if isinstance(command, AcknowledgeIncident):
@@ -370,7 +401,8 @@ def _audit_view(
     return f"alert {command.name}", None if row is None else all_but_name(row) | escalation_fields
 
 
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+@tenant_deletion(ALERT_TYPE)
+def _delete_alert_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Delete a tenant's alerts, and remove its channels from all other alerts."""
     prefix = f"{tenant}."
     for row in [*state.tables.alerts.rows()]:
@@ -391,36 +423,3 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
     if state.level >= LEVEL_12:
         for incident_id in state.tables.incidents.forget_closed(prefix):
             incident_responses(state).discard(incident_id)
-
-
-RESOURCE_TYPE = ResourceType(
-    name="alert",
-    level=LEVEL_6,
-    later={
-        LEVEL_9: ("MoveIncident.key", "MoveIncident.notified"),
-        LEVEL_12: (
-            Escalations,
-            IncidentResponses,
-            SetEscalatingAlert,
-            AcknowledgeIncident,
-            EscalateIncident,
-        ),
-        LEVEL_14: (DescribeIncident,),
-        LEVEL_15: ("Incident.causes", "MoveIncident.causes", "DescribeIncident.causes"),
-        LEVEL_18: ("Incident.reason",),
-    },
-    counts_as="definitions",
-    tables=(Alerts, Incidents, Escalations, IncidentResponses),
-    commands=(MoveIncident, DescribeIncident, NoteSuccess, EscalateIncident),
-    audited={SetAlert: "change", SetEscalatingAlert: "change", AcknowledgeIncident: "acknowledge"},
-    audit_view=_audit_view,
-    reducers=("alerts.incident_transitions",),
-    of_tenants=("alert",),
-    forget=_delete_tenant_rows,
-    refusals={
-        Rejected.FULL: (
-            "conflict",
-            table_full_message("alerts", Alerts.rows_max, Alerts.rows_share),
-        )
-    },
-)

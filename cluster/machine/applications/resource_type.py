@@ -18,6 +18,7 @@ from cluster.machine.applications.tables import (
 )
 from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15, LEVEL_16, LEVEL_17
 from cluster.machine.base.named_resources import Delete, ResourceName
+from cluster.machine.base.reducer_registry import tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.command_results import Rejected
@@ -145,13 +146,6 @@ def forget_application(state: State, name: str) -> None:
     tables.applications.drop(name)
 
 
-def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    applications = state.tables.applications
-    for row in applications.page(f"{tenant}.", "", len(applications)):
-        forget_application(state, row.name)
-        yield
-
-
 def _audit_fields(row: Any) -> dict[str, str]:
     fields = {name: getattr(row, name).rpartition("@")[2] for name in ("current", "pinned")}
     fields.update({f"release {each.name}": each.state for each in row.releases})
@@ -160,7 +154,7 @@ def _audit_fields(row: Any) -> dict[str, str]:
     return fields
 
 
-RESOURCE_TYPE = ResourceType(
+APPLICATION_TYPE = ResourceType(
     name="application",
     level=LEVEL_14,
     later={
@@ -195,10 +189,8 @@ RESOURCE_TYPE = ResourceType(
         PinVersion: "pin",
         DeleteApplication: "delete",
     },
-    reducers=("applications.reducers",),
     shown=_audit_fields,
     of_tenants=("application",),
-    forget=_forget_tenant,
     sealed={StoreVersion: ("manifest",)},
     refusals={
         Rejected.UNKNOWN: ("unknown_application", "no application or version has this name"),
@@ -221,3 +213,11 @@ RESOURCE_TYPE = ResourceType(
         ),
     },
 )
+
+
+@tenant_deletion(APPLICATION_TYPE)
+def _delete_application_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    applications = state.tables.applications
+    for row in applications.page(f"{tenant}.", "", len(applications)):
+        forget_application(state, row.name)
+        yield

@@ -2,6 +2,7 @@
 
 import zlib
 from collections.abc import Generator
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -9,8 +10,8 @@ import msgspec
 from cluster.machine import commands as c
 from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definition
 from cluster.machine.audit.trail import JSON_NULL, AuditShares, NoteAct, Signed
-from cluster.machine.base.reducer_registry import REDUCERS, reduces
-from cluster.machine.base.resource_type import AuditView
+from cluster.machine.base.reducer_registry import AUDIT_VIEWS, REDUCERS, AuditView, reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result, ScheduleSaved
 from cluster.machine.effects import Effects
@@ -24,9 +25,17 @@ SHOWN_BYTES_MAX = 4_096
 _encode = msgspec.json.Encoder(order="deterministic").encode
 
 
+def _describe_target(resource_type: ResourceType, state: State, command: Any) -> tuple[str, Any]:
+    if resource_type.name in AUDIT_VIEWS:
+        return AUDIT_VIEWS[resource_type.name](state, command)
+    table: Any = state.tables[resource_type.tables[0]]
+    row = table.find(command.name)
+    return f"{resource_type.name} {command.name}", None if row is None else resource_type.shown(row)
+
+
 # For each audited command type: the name of its action, and the function that describes its target.
 AUDITED: dict[type, tuple[str, AuditView]] = {
-    each: (does, resource_type.audit_view_of)
+    each: (does, partial(_describe_target, resource_type))
     for resource_type in RESOURCE_TYPES
     for each, does in resource_type.audited.items()
 }

@@ -11,14 +11,18 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
-from cluster.machine.base.reducer_registry import KeyedTable, reduces
-from cluster.machine.base.resource_type import DeleteTenantRows, ResourceType
+from cluster.machine.base.reducer_registry import KeyedTable
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count
-from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
-from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.machine.base.tenant_row_quotas import (
+    Tenancy,
+    TenantUsage,
+    prefix_owner,
+    table_full_message,
+)
+from cluster.machine.command_results import Rejected
 
 if TYPE_CHECKING:
-    from cluster.machine.effects import Effects
     from cluster.machine.state import State
 
 # Longer than the API allows, because the stored name starts with the tenant's name.
@@ -41,9 +45,9 @@ class NamedTable[Row: Struct](KeyedTable[str, Row]):
     def find(self, name: str) -> Row | None:
         return self._rows.get(name)
 
-    def has_room(self, state: State, name: str) -> bool:
+    def has_room(self, tenancy: Tenancy, name: str) -> bool:
         return name in self._rows or self.usage.has_room(
-            state, prefix_owner(name), 1, limit=self.rows_max, share=self.rows_share
+            tenancy, prefix_owner(name), 1, limit=self.rows_max, share=self.rows_share
         )
 
     def put(self, row: Any) -> None:
@@ -95,34 +99,8 @@ def named_resource_type(
     delete: type[Delete],
     **more: Any,
 ) -> ResourceType:
-    """Declare a resource type that only a put and a delete command change, and register their
-    reducers. Its rows need `name`, `version` and `changed_ms`. `more` is passed on to
-    `ResourceType`."""
-
-    @reduces(put)
-    def put_row(state: State, command: Put[Any], effects: Effects) -> Result:
-        rows, new = state.tables[table], command.row
-        old: Any = rows.find(new.name)
-        if command.expected_version not in (0, old.version if old is not None else -1):
-            return Rejected.STALE_VERSION
-        if not rows.has_room(state, new.name):
-            return Rejected.FULL
-        version = old.version + 1 if old is not None else state.first_version
-        rows.put(replace(new, version=version, changed_ms=state.now_ms))
-        return DONE
-
-    @reduces(delete)
-    def delete_row(state: State, command: Delete, effects: Effects) -> Result:
-        rows = state.tables[table]
-        old: Any = rows.find(command.name)
-        if old is None:
-            return Rejected.UNKNOWN
-        if command.expected_version not in (0, old.version):
-            return Rejected.STALE_VERSION
-        rows.drop(command.name)
-        state.forget_version(old.version)
-        return DONE
-
+    """Declare a resource type that only a put and a delete command change. Its rows need `name`,
+    `version` and `changed_ms`. `more` is passed on to `ResourceType`."""
     more.setdefault("counts_as", "definitions")
     return ResourceType(
         name=name,
@@ -130,7 +108,8 @@ def named_resource_type(
         tables=(table,),
         audited={put: "store", delete: "delete"},
         of_tenants=(name,),
-        forget=tenant_row_deleter(table),
+        put_and_delete=(put, delete),
+        tenant_prefixed=table,
         refusals=named_table_errors(name, f"unknown_{name}", table),
         **more,
     )
@@ -148,14 +127,9 @@ def named_table_errors(
     }
 
 
-def tenant_row_deleter(table: type[Any]) -> DeleteTenantRows:
-    """Return a function that deletes a tenant's rows, which are those with the tenant's name
-    prefix."""
-
-    def forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-        rows = state.tables[table]
-        for name in [row.name for row in rows.rows() if row.name.startswith(f"{tenant}.")]:
-            rows.drop(name)
-            yield
-
-    return forget
+def delete_prefixed_rows(state: State, table: type[Any], tenant: str) -> Iterator[None]:
+    """Delete the rows whose names have the tenant's prefix."""
+    rows = state.tables[table]
+    for name in [row.name for row in rows.rows() if row.name.startswith(f"{tenant}.")]:
+        rows.drop(name)
+        yield

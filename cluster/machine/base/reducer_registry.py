@@ -5,6 +5,7 @@ docs/understand/contribute.md explains how to add a replicated resource type.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sized
+from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -20,6 +21,7 @@ from msgspec.structs import replace
 from cluster.machine.base.snapshot_record_splitting import RecordsInParts, rows_of_dict
 
 if TYPE_CHECKING:
+    from cluster.machine.base.resource_type import ResourceType
     from cluster.machine.base.yielding_generators import Yielding
     from cluster.machine.command_results import Result
     from cluster.machine.effects import Effects
@@ -44,6 +46,31 @@ def reduces[C, R: Result | Yielding[Result]](
         return function
 
     return register
+
+
+# Returns the name of a command's target in the audit trail, and the values to show for it.
+AuditView: TypeAlias = "Callable[[State, Any], tuple[str, Any]]"
+DeleteTenantRows: TypeAlias = "Callable[[State, str, Effects], Iterator[None]]"
+# Both are keyed by the name of the resource type.
+AUDIT_VIEWS: dict[str, AuditView] = {}
+TENANT_DELETIONS: dict[str, DeleteTenantRows] = {}
+
+
+def audit_view(resource_type: ResourceType) -> Callable[[AuditView], AuditView]:
+    """Return a decorator for the function that describes the target of a type's audited commands,
+    before and after each."""
+    return partial(_register, AUDIT_VIEWS, resource_type)
+
+
+def tenant_deletion(resource_type: ResourceType) -> Callable[[DeleteTenantRows], DeleteTenantRows]:
+    """Return a decorator for the generator that deletes a tenant's data of this type."""
+    return partial(_register, TENANT_DELETIONS, resource_type)
+
+
+def _register[F](functions: dict[str, F], resource_type: ResourceType, function: F) -> F:
+    assert resource_type.name not in functions, f"two functions for {resource_type.name}"
+    functions[resource_type.name] = function
+    return function
 
 
 class Table(Protocol):

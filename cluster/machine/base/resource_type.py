@@ -1,25 +1,17 @@
 """Defines `ResourceType`, the declaration of a replicated resource type such as jobs, locks or
 calendars.
 
-The declaration lists the type's tables and commands with their feature levels, its audit entries,
-its clean-up when a tenant is deleted, and its error messages.
+The declaration lists the type's tables and commands with their feature levels, its audit entries
+and its error messages. The parts that need the `State` register with `reducers.registry`.
 """
 
-from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from collections.abc import Callable, Mapping
+from typing import Any, Literal, TypeAlias
 
 from msgspec import Struct
 
 from cluster.machine.base.reducer_registry import AnyTable
 from cluster.machine.command_results import Rejected
-
-if TYPE_CHECKING:
-    from cluster.machine.effects import Effects
-    from cluster.machine.state import State
-
-# Returns the name of a command's target in the audit trail, and the values to show for it.
-AuditView: TypeAlias = "Callable[[State, Any], tuple[str, Any]]"
-DeleteTenantRows: TypeAlias = "Callable[[State, str, Effects], Iterator[None]]"
 
 # The lines of a node's account of memory and disk.
 StorageKind: TypeAlias = Literal[
@@ -48,12 +40,13 @@ class ResourceType(Struct, frozen=True, kw_only=True):
         counted_apart: The tables that are of another kind.
         commands: The commands that are not audited.
         audited: The commands that users issue, each with its verb in the audit trail.
-        reducers: The modules with reducers that are not defined next to their commands.
-        audit_view: Describes the target before and after each audited command. By default the
-            target is the row of the first table with the command's `name`, described by `shown`.
+        shown: Describes the target of an audited command, which is the row of the first table with
+            the command's `name`. A function with the decorator `audit_view` replaces this default.
+        put_and_delete: The only two commands of a simple type. They need no reducers of their own.
         of_tenants: The words that precede a tenant-prefixed name in the audit trail.
         tenants: The words that precede the name of a tenant itself.
-        forget: A generator that deletes a tenant's data.
+        tenant_prefixed: The table whose rows are deleted with the tenant that prefixes their name.
+            Any other data of a tenant needs a function with the decorator `tenant_deletion`.
         sealed: The fields that are encrypted with the tenant's key before they enter the log:
             JSON as bytes, text, conditions, or tuples of these. If the command carries a row,
             they are fields of that row. For jobs see
@@ -69,21 +62,13 @@ class ResourceType(Struct, frozen=True, kw_only=True):
     counted_apart: Mapping[type[AnyTable], StorageKind] = {}
     commands: tuple[type[Struct], ...] = ()
     audited: Mapping[type[Struct], str] = {}
-    reducers: tuple[str, ...] = ()
-    audit_view: AuditView | None = None
     shown: Callable[[Any], Any] = all_but_name
+    put_and_delete: tuple[type[Any], type[Any]] | None = None
     of_tenants: tuple[str, ...] = ()
     tenants: tuple[str, ...] = ()
-    forget: DeleteTenantRows | None = None
+    tenant_prefixed: type[Any] | None = None
     sealed: Mapping[type[Struct], tuple[str, ...]] = {}
     refusals: Mapping[Rejected, tuple[str, str]] = {}
-
-    def audit_view_of(self, state: State, command: Any) -> tuple[str, Any]:
-        if self.audit_view is not None:
-            return self.audit_view(state, command)
-        table: Any = state.tables[self.tables[0]]
-        row = table.find(command.name)
-        return f"{self.name} {command.name}", None if row is None else self.shown(row)
 
     def kind_of(self, table: type[AnyTable]) -> StorageKind:
         if (kind := self.counted_apart.get(table, self.counts_as)) is None:

@@ -19,13 +19,18 @@ Excess finished workflows, undo entries and departed pools are dropped from the 
 most.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Collection
+from typing import Protocol
 
-from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.feature_levels import LEVEL_12
 
-if TYPE_CHECKING:
-    from cluster.machine.state import State
+
+class Tenancy(Protocol):
+    """The part of `State` that a table reads to give each tenant its share."""
+
+    @property
+    def level(self) -> int: ...
+    def tenant_names(self) -> Collection[str]: ...
 
 
 def prefix_owner(name: str) -> str:
@@ -54,22 +59,24 @@ class TenantUsage:
         else:
             self.by_owner.pop(owner, None)
 
-    def has_room(self, state: State, owner: str, amount: int, *, limit: int, share: int) -> bool:
+    def has_room(
+        self, tenancy: Tenancy, owner: str, amount: int, *, limit: int, share: int
+    ) -> bool:
         """Return whether the owner may add this amount: it fits into the common limit, or into the
         owner's guaranteed share."""
         if self.total + amount <= limit:
             return True
-        return state.level >= LEVEL_12 and self.of_tenant(state, owner) + amount <= share
+        return tenancy.level >= LEVEL_12 and self.of_tenant(tenancy, owner) + amount <= share
 
     def largest(self) -> str:
         """Return the owner with the highest usage, from which a table evicts old rows."""
         return max(zip(self.by_owner.values(), self.by_owner, strict=True))[1]
 
-    def of_tenant(self, state: State, owner: str) -> int:
+    def of_tenant(self, tenancy: Tenancy, owner: str) -> int:
         """Return the usage that counts against this owner's share. A prefix that is not a tenant,
         such as `order` in `order.paid`, counts as no tenant; otherwise every invented prefix would
         get a share."""
-        tenants = tenant_names(state)
+        tenants = tenancy.tenant_names()
         if owner in tenants:
             return self.by_owner.get(owner, 0)
         return self.total - sum([self.by_owner.get(tenant, 0) for tenant in tenants])

@@ -31,8 +31,15 @@ from cluster.machine.durable.child_call_table import (
 )
 from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up, must_finish
 from cluster.machine.durable.key_seeds import inherit_keys, remember_call
-from cluster.machine.durable.loose_ends import ENDING, UNCOVERED, UNDOING
+from cluster.machine.durable.loose_ends import (
+    ENDING,
+    UNCOVERED,
+    UNDOING,
+    add_loose_end,
+    note_outlasting,
+)
 from cluster.machine.durable.resumed_calls import follow_rename, outcome_of, resume_call
+from cluster.machine.durable.shared_locks import share_locks
 from cluster.machine.durable.step_journal import (
     ENDED,
     JOB_UNSUCCESSFUL,
@@ -142,7 +149,7 @@ def call_child(
         called = replace(called, unique_key=extra.unique_key)
     tables.callers.add(job.id, child_id, inherit_keys(state, row, called))
     if is_own:
-        tables.shared_locks.share(state, job.id, child_id)
+        share_locks(state, job.id, child_id)
     else:
         _adopt(state, job.id, child_id, effects)
         raise_priority(state, [child_id], job.spec_row.spec.priority, effects)
@@ -412,7 +419,7 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
         _note_interruption(state, function, called, job)
     _note_loose_end(state, row, job_id, should_cancel)
     if should_cancel:  # The caller may have taken its locks anew since it made the call.
-        state.tables.shared_locks.share(state, row.job_id, job_id)
+        share_locks(state, row.job_id, job_id)
     if job is not None and not begin_clean_up(state, job, reason, effects):
         if may_need_undo and job.state == lifecycle.RUNNING:
             ask_to_stop(state, job, effects)
@@ -427,12 +434,11 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
 
 def _note_loose_end(state: State, row: Caller, job_id: int, is_given_up: bool) -> None:
     """Add the row of a call that outlasts its caller, or that ends with a caller that waited."""
-    table = state.tables.loose_ends
-    of_caller = table.by_job.get(row.job_id)
+    of_caller = state.tables.loose_ends.by_job.get(row.job_id)
     if is_given_up and must_finish(state, job_id):
-        table.outlast(state, job_id, row.job_id)
+        note_outlasting(state, job_id, row.job_id)
     elif is_given_up and of_caller is not None and of_caller.kind in (ENDING, UNCOVERED):
-        table.add(state, job_id, ENDING, row.job_id)
+        add_loose_end(state, job_id, ENDING, row.job_id)
 
 
 def end_abandoned_call(state: State, row: Caller, job: Job, effects: Effects) -> None:
@@ -560,11 +566,11 @@ def _create_undos(
         else:
             previous_id = create_callbacks(state, called.undo, [called.outcome], effects)[0]
         exempt_undos(state, (previous_id,))
-        state.tables.shared_locks.share(state, row.job_id, previous_id, is_undo=True)
+        share_locks(state, row.job_id, previous_id, is_undo=True)
         if count % JOBS_PER_YIELD == 0:
             yield
     if completed:
-        state.tables.loose_ends.add(state, previous_id, UNDOING, row.job_id, len(completed))
+        add_loose_end(state, previous_id, UNDOING, row.job_id, len(completed))
     return previous_id
 
 

@@ -11,6 +11,7 @@ cancellation by filter leaves functions alone that are cancelled already.
 """
 
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
+from cluster.machine.durable.table import is_resumed_for_clean_up, note_cancelled_waits
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, extra_of
@@ -19,6 +20,7 @@ from cluster.machine.jobs.ending.failed_attempts import (
     cancellation_reason,
     make_due_now,
 )
+from cluster.machine.jobs.finishing import finish_as_dead_letter, release_worker
 from cluster.machine.jobs.links.priority_inheritance import withdraw_ready_job
 from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.state import State
@@ -43,7 +45,7 @@ def has_clean_up(state: State, job_id: int) -> bool:
     if (row := table.find(job_id)) is None:
         return False
     job = state.tables.jobs.get(job_id)
-    return row.has_clean_up() if job is None else table.cleans_up(job, state)
+    return row.has_clean_up() if job is None else is_resumed_for_clean_up(state, job)
 
 
 def is_cleaning_up(state: State, job_id: int) -> bool:
@@ -63,10 +65,10 @@ def end_if_cancellation_ignored(state: State, job: Job, effects: Effects) -> boo
         return False
     if record.event_number or record.event:
         effects.jobs_stopped.append((job.worker_id, job.id, job.attempt))
-        state.release_worker(job)
+        release_worker(state, job)
         text = cancellation_reason(state, job) if record.event else DEADLINE_TEXT
         finished = Finished(job, state.now_ms, None, record.event or "deadline", text or "")
-        state.dead_letter(job, finished, effects)
+        finish_as_dead_letter(state, job, finished, effects)
     else:
         cancel_one(state, job, cancellation_reason(state, job) or "", effects)
     return True
@@ -82,7 +84,7 @@ def begin_clean_up(state: State, job: Job, reason: str, effects: Effects) -> boo
     row = table.by_job[job.id]
     if row.cancellation() is not None:
         return True
-    table.note_cancelled_waits(job.id, state)
+    note_cancelled_waits(state, job.id)
     table.add(row, row.new_cancellation(reason, state.now_ms, job.attempt))
     if job.state == lifecycle.RUNNING:
         effects.functions_woken.append((job.worker_id, job.id, job.attempt))

@@ -19,7 +19,6 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.schedule_timing_types import key_bucket
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
@@ -52,7 +51,7 @@ def tenant_of(state: State, name: str) -> str:
     if row is not None:
         return row.tenant
     owner = prefix_owner(name)
-    return owner if owner in tenant_names(state) else ""
+    return owner if owner in state.tenant_names() else ""
 
 
 # -- room ------------------------------------------------------------------------------------------

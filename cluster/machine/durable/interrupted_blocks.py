@@ -37,16 +37,17 @@ class Block(NamedTuple):
     def precedes(self, other: Block) -> bool:
         return self.job_id == other.job_id and self.number < other.number
 
-    def may_resume(self, state: State) -> bool:
-        """Return whether the job is a live function. A suspension has ended all its blocks."""
-        functions = state.tables.functions
-        job = state.tables.jobs.get(self.job_id)
-        if state.level < LEVEL_19 or job is None or job.id not in functions.by_job:
-            return False
-        return not functions.is_suspended(job.id, job.attempt)
-
 
 def reserved_block(owner: str) -> Block | None:
     """Return the block for which an owner of this name reserves its lock."""
     block = Block.of(owner)
     return block if block is not None and owner == block.reservation else None
+
+
+def may_resume(state: State, block: Block) -> bool:
+    """Return whether the job is a live function. A suspension has ended all its blocks."""
+    functions = state.tables.functions
+    job = state.tables.jobs.get(block.job_id)
+    if state.level < LEVEL_19 or job is None or job.id not in functions.by_job:
+        return False
+    return not functions.is_suspended(job.id, job.attempt)

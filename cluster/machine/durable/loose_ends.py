@@ -60,7 +60,7 @@ class LooseEnds(KeyedTable[int, LooseEnd]):
         super().__init__()
         self.by_job = self._rows
         self.outlasting: set[int] = set()
-        self._uncovered: set[int] = set()
+        self.uncovered: set[int] = set()
         self._by_owner: dict[int, set[int]] = {}
         self._last_undos = SortedList()
 
@@ -78,7 +78,7 @@ class LooseEnds(KeyedTable[int, LooseEnd]):
         if row.kind == OUTLASTING:
             self.outlasting.add(row.job_id)
         elif row.kind == UNCOVERED:
-            self._uncovered.add(row.job_id)
+            self.uncovered.add(row.job_id)
         elif row.kind == UNDOING:
             self._last_undos.add(row.job_id)
 
@@ -86,51 +86,12 @@ class LooseEnds(KeyedTable[int, LooseEnd]):
         if (row := self._rows.pop(job_id, None)) is None:
             return
         self.outlasting.discard(job_id)
-        self._uncovered.discard(job_id)
+        self.uncovered.discard(job_id)
         if row.kind == UNDOING:
             self._last_undos.remove(job_id)
         self._by_owner[row.owner_id].remove(job_id)
         if not self._by_owner[row.owner_id]:
             del self._by_owner[row.owner_id]
-
-    def add(self, state: State, job_id: int, kind: int, owner_id: int, count: int = 0) -> None:
-        """Add a row for a job, unless the job has ended."""
-        job = state.tables.jobs.get(job_id) if state.level >= LEVEL_19 else None
-        if job is None:
-            return
-        spec = job.spec_row.spec
-        row = LooseEnd(job_id, kind, owner_id, spec.queue, spec.name, state.now_ms, count=count)
-        self.check_later(state, row)
-
-    def outlast(self, state: State, job_id: int, owner_id: int) -> None:
-        """Record that a job is given up, and have it checked after this command."""
-        row = self._rows.get(job_id)
-        if state.level < LEVEL_19 or (row is not None and row.kind == ENDING):
-            return
-        self.add(state, job_id, OUTLASTING, owner_id)
-        state.jobs_waiting.append(job_id)
-
-    def check_later(self, state: State, row: LooseEnd) -> None:
-        """Store the row, and set its timer. The intervals grow with the age of the row."""
-        interval_ms = min(max((state.now_ms - row.since_ms) // 4, CHECK_MS_MIN), CHECK_MS_MAX)
-        if row.kind == UNCOVERED:
-            interval_ms = UNCOVERED_KEPT_MS
-        self.put(replace(row, check_ms=state.now_ms + interval_ms))
-        state.timers.expire_key(f"{TIMER_PREFIX}{row.job_id}", state.now_ms + interval_ms)
-
-    def note_end(self, state: State, job: Job, function: Function | None) -> None:
-        """Call this when a job that has a row fails, or its function ends. A retry of the job must
-        not find the old row."""
-        row = self._rows[job.id]
-        if row.kind == UNDOING:
-            return
-        was_ended = row.kind != OUTLASTING and job.state != lifecycle.COMPLETED
-        if not (was_ended and function is not None and function.has_work_not_undone()):
-            self.drop(job.id)
-            return
-        if len(self._uncovered) >= UNCOVERED_MAX:
-            self.drop(min(self._uncovered))
-        self.check_later(state, replace(row, kind=UNCOVERED, since_ms=state.now_ms))
 
     def expiries(self) -> Iterator[tuple[str, int]]:
         return ((f"{TIMER_PREFIX}{row.job_id}", row.check_ms) for row in self._rows.values())
@@ -142,3 +103,47 @@ class LooseEnds(KeyedTable[int, LooseEnd]):
                 since_ms=shift.correct_past(row.since_ms),
                 check_ms=shift.correct_due(row.check_ms, shift.from_ms),
             )
+
+
+def add_loose_end(state: State, job_id: int, kind: int, owner_id: int, count: int = 0) -> None:
+    """Add a row for a job, unless the job has ended."""
+    job = state.tables.jobs.get(job_id) if state.level >= LEVEL_19 else None
+    if job is None:
+        return
+    spec = job.spec_row.spec
+    row = LooseEnd(job_id, kind, owner_id, spec.queue, spec.name, state.now_ms, count=count)
+    check_later(state, row)
+
+
+def note_outlasting(state: State, job_id: int, owner_id: int) -> None:
+    """Record that a job is given up, and have it checked after this command."""
+    row = state.tables.loose_ends.by_job.get(job_id)
+    if state.level < LEVEL_19 or (row is not None and row.kind == ENDING):
+        return
+    add_loose_end(state, job_id, OUTLASTING, owner_id)
+    state.jobs_waiting.append(job_id)
+
+
+def check_later(state: State, row: LooseEnd) -> None:
+    """Store the row, and set its timer. The intervals grow with the age of the row."""
+    interval_ms = min(max((state.now_ms - row.since_ms) // 4, CHECK_MS_MIN), CHECK_MS_MAX)
+    if row.kind == UNCOVERED:
+        interval_ms = UNCOVERED_KEPT_MS
+    state.tables.loose_ends.put(replace(row, check_ms=state.now_ms + interval_ms))
+    state.timers.expire_key(f"{TIMER_PREFIX}{row.job_id}", state.now_ms + interval_ms)
+
+
+def end_loose_end(state: State, job: Job, function: Function | None) -> None:
+    """Call this when a job that has a row fails, or its function ends. A retry of the job must
+    not find the old row."""
+    table = state.tables.loose_ends
+    row = table.by_job[job.id]
+    if row.kind == UNDOING:
+        return
+    was_ended = row.kind != OUTLASTING and job.state != lifecycle.COMPLETED
+    if not (was_ended and function is not None and function.has_work_not_undone()):
+        table.drop(job.id)
+        return
+    if len(table.uncovered) >= UNCOVERED_MAX:
+        table.drop(min(table.uncovered))
+    check_later(state, replace(row, kind=UNCOVERED, since_ms=state.now_ms))

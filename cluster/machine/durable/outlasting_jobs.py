@@ -25,7 +25,14 @@ from cluster.machine.base.schedule_timing_types import key_bucket
 from cluster.machine.durable.child_calls import end_abandoned_call
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.durable.idle_jobs import idle_tree
-from cluster.machine.durable.loose_ends import ENDING, OUTLASTING, UNDOING, LooseEnd
+from cluster.machine.durable.loose_ends import (
+    ENDING,
+    OUTLASTING,
+    UNDOING,
+    LooseEnd,
+    check_later,
+    note_outlasting,
+)
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
@@ -91,7 +98,7 @@ def check_loose_end(state: State, key: str, due_ms: int, effects: Effects) -> No
     if unfinished_job(state, row) is None and not _has_failed_undo(state, row):
         table.drop(row.job_id)
         return
-    table.check_later(state, row)
+    check_later(state, row)
     if row.kind == OUTLASTING:
         state.jobs_waiting.append(row.job_id)
 
@@ -102,7 +109,7 @@ def add_outlasting_jobs(state: State) -> None:
     for caller in sorted(tables.callers.rows(), key=lambda each: each.job_id):
         for job_id in tables.callers.stopping_calls(caller.job_id):
             if caller.calls[job_id].must_finish:
-                tables.loose_ends.outlast(state, job_id, caller.job_id)
+                note_outlasting(state, job_id, caller.job_id)
     for _, flow in sorted(tables.workflows.by_id.items()):
         if flow.state != RUNNING or (flow.cancelled is None and not flow.is_late(state.now_ms)):
             continue
@@ -110,7 +117,7 @@ def add_outlasting_jobs(state: State) -> None:
             is_given_up = flow.cancelled is not None or step.started_ms < flow.deadline_ms
             if is_given_up and plan.finishes_once_begun(state.level):
                 for job_id in job_ids_of(step):
-                    tables.loose_ends.outlast(state, job_id, flow.id)
+                    note_outlasting(state, job_id, flow.id)
 
 
 def _with_callers(state: State, job_ids: list[int]) -> list[int]:

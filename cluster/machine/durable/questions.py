@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from sortedcontainers import SortedDict, SortedList
 
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
-from cluster.machine.base.reducer_registry import KeyedTable
+from cluster.machine.base.reducer_registry import KeyedTable, audit_view, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.base.snapshot_record_splitting import DictRows, SortedKeyPages
@@ -182,31 +182,13 @@ def questions(state: State) -> Questions:
     return state.tables[Questions]
 
 
-def _audit_view(state: State, command: Any) -> tuple[str, Any]:
-    row = questions(state).find(command.question_id)
-    summary = row and {"job": row.job_id, "queue": row.queue, "end": row.end, "by": row.by}
-    return f"question {command.question_id}", summary
-
-
-def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Delete a tenant's ended questions. Its open ones have ended with their jobs."""
-    if state.level >= LEVEL_12:
-        ended = state.tables[Questions].ended
-        for row in [row for row in ended.values() if row.queue.startswith(f"{tenant}.")]:
-            del ended[row.id]
-            yield
-
-
-RESOURCE_TYPE = ResourceType(
+QUESTION_TYPE = ResourceType(
     name="question",
     level=LEVEL_10,
     counts_as="mailboxes",
     tables=(Questions,),
     commands=(TellQuestion,),
     audited={AnswerQuestion: "answer"},
-    reducers=("durable.step_and_wait_reducers",),
-    audit_view=_audit_view,
-    forget=_forget,
     refusals={
         Rejected.UNKNOWN: (
             "unknown_question",
@@ -214,3 +196,20 @@ RESOURCE_TYPE = ResourceType(
         ),
     },
 )
+
+
+@audit_view(QUESTION_TYPE)
+def _describe_question(state: State, command: Any) -> tuple[str, Any]:
+    row = questions(state).find(command.question_id)
+    summary = row and {"job": row.job_id, "queue": row.queue, "end": row.end, "by": row.by}
+    return f"question {command.question_id}", summary
+
+
+@tenant_deletion(QUESTION_TYPE)
+def _delete_question_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    """Delete a tenant's ended questions. Its open ones have ended with their jobs."""
+    if state.level >= LEVEL_12:
+        ended = state.tables[Questions].ended
+        for row in [row for row in ended.values() if row.queue.startswith(f"{tenant}.")]:
+            del ended[row.id]
+            yield

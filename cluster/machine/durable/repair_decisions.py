@@ -19,10 +19,6 @@ class Decision(Struct, array_like=True, frozen=True, gc=False):
     read: str
     trim: Trim
 
-    def is_current(self, state: State, job_id: int) -> bool:
-        has_journal = job_id in state.tables.functions.by_job
-        return has_journal and self.read == function_checksum(state, job_id)
-
 
 class RetriedSteps(Struct, array_like=True, frozen=True, gc=False):
     """What the retry of a workflow does to its steps, by their indexes.
@@ -64,13 +60,6 @@ class WorkflowDecision(Struct, array_like=True, frozen=True, gc=False):
     functions: dict[int, Decision] = {}
     retry: RetriedSteps | None = None
     reruns: dict[int, ClearedSteps] = {}
-
-    def is_current(self, state: State) -> bool:
-        for workflow_id, checksum in self.read.items():
-            flow = state.tables.workflows.by_id.get(workflow_id)
-            if flow is None or workflow_checksum(state, flow) != checksum:
-                return False
-        return all(each.is_current(state, job_id) for job_id, each in self.functions.items())
 
 
 def related_jobs(state: State, job_id: int) -> list[int]:
@@ -142,3 +131,18 @@ def workflow_checksum(state: State, flow: Workflow) -> str:
 
 def _checksum(facts: object) -> str:
     return blake2b(msgpack.encode(facts), digest_size=8).hexdigest()
+
+
+def is_current_for_function(state: State, decision: Decision, job_id: int) -> bool:
+    has_journal = job_id in state.tables.functions.by_job
+    return has_journal and decision.read == function_checksum(state, job_id)
+
+
+def is_current_for_workflows(state: State, decision: WorkflowDecision) -> bool:
+    for workflow_id, checksum in decision.read.items():
+        flow = state.tables.workflows.by_id.get(workflow_id)
+        if flow is None or workflow_checksum(state, flow) != checksum:
+            return False
+    return all(
+        is_current_for_function(state, each, job_id) for job_id, each in decision.functions.items()
+    )

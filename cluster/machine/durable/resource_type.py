@@ -13,6 +13,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_18,
     LEVEL_19,
 )
+from cluster.machine.base.reducer_registry import tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.child_call_table import Callers
@@ -36,29 +37,7 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Delete a tenant's stored events, streamed calls and loose ends. Its functions are deleted
-    with their jobs."""
-    state.tables[AwaitedTopics].drop(tenant)
-    state.tables[WorkflowTopics].drop(tenant)
-    state.tables[DroppedTopics].drop(tenant)
-    for events in (state.tables[PastEvents], state.tables[Backlogs]):
-        for name in [name for name in events.by_name if name.startswith(f"{tenant}.")]:
-            events.drop(name)
-            yield
-    streamed_calls = state.tables[StreamedCalls]
-    for row in [each for each in streamed_calls.rows() if each.queue.startswith(f"{tenant}.")]:
-        # A job that still exists was moved out of the tenant's queues.
-        if row.job_id not in state.tables.jobs:
-            streamed_calls.drop(row.job_id)
-        yield
-    for loose_end in [*state.tables.loose_ends.rows()]:
-        if loose_end.queue.startswith(f"{tenant}.") and loose_end.job_id not in state.tables.jobs:
-            state.tables.loose_ends.drop(loose_end.job_id)
-        yield
-
-
-RESOURCE_TYPE = ResourceType(
+FUNCTION_TYPE = ResourceType(
     name="function",
     level=LEVEL_10,
     later={
@@ -142,8 +121,6 @@ RESOURCE_TYPE = ResourceType(
         SharedLocks,
     ),
     commands=(AdvanceFunctions, AcceptChanges),
-    reducers=("durable.step_and_wait_reducers",),
-    forget=_delete_tenant_rows,
     refusals={
         Rejected.JOB_OVER: ("conflict", "a job that this request refers to has already finished"),
         Rejected.TOO_MANY: ("conflict", "the function has too many steps and waits"),
@@ -180,3 +157,26 @@ RESOURCE_TYPE = ResourceType(
         Rejected.CALLED: ("conflict", "the function that called this job no longer waits for it"),
     },
 )
+
+
+@tenant_deletion(FUNCTION_TYPE)
+def _delete_function_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    """Delete a tenant's stored events, streamed calls and loose ends. Its functions are deleted
+    with their jobs."""
+    state.tables[AwaitedTopics].drop(tenant)
+    state.tables[WorkflowTopics].drop(tenant)
+    state.tables[DroppedTopics].drop(tenant)
+    for events in (state.tables[PastEvents], state.tables[Backlogs]):
+        for name in [name for name in events.by_name if name.startswith(f"{tenant}.")]:
+            events.drop(name)
+            yield
+    streamed_calls = state.tables[StreamedCalls]
+    for row in [each for each in streamed_calls.rows() if each.queue.startswith(f"{tenant}.")]:
+        # A job that still exists was moved out of the tenant's queues.
+        if row.job_id not in state.tables.jobs:
+            streamed_calls.drop(row.job_id)
+        yield
+    for loose_end in [*state.tables.loose_ends.rows()]:
+        if loose_end.queue.startswith(f"{tenant}.") and loose_end.job_id not in state.tables.jobs:
+            state.tables.loose_ends.drop(loose_end.job_id)
+        yield

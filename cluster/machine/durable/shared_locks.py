@@ -78,26 +78,6 @@ class SharedLocks(KeyedTable[str, SharedLock]):
         row = self.by_name.get(name)
         return row if row is not None and row.ended_ms else None
 
-    def share(self, state: State, caller: int, job_id: int, *, is_undo: bool = False) -> None:
-        """Put a call or an undo under the locks that its caller holds or runs under."""
-        if caller not in state.tables.lock_queues.by_job and caller not in self.names_by_job:
-            return
-        for row in (*self._held_by(state, caller), *self.of_job(caller)):
-            self.add(row, job_id, is_undo=is_undo or row.jobs.get(caller, False))
-
-    def _held_by(self, state: State, job_id: int) -> Iterator[SharedLock]:
-        """Yield a row for each lock that the job holds. Semaphores are not shared."""
-        turn = state.tables.lock_queues.get(job_id)
-        if turn is None or state.level < LEVEL_19:
-            return
-        for name in turn.wants:
-            lock = state.tables.locks.by_name.get(name)
-            if lock is None or lock.size > 1 or lock.holders[0].job_id != job_id:
-                continue
-            row = self.by_name.setdefault(name, SharedLock(name, job_id, {}))
-            if row.holder_id == job_id:
-                yield row
-
     def expiries(self) -> Iterator[tuple[str, int]]:
         return ((TIMER_PREFIX + row.name, row.check_ms) for row in self.rows() if row.ended_ms)
 
@@ -112,3 +92,26 @@ class SharedLocks(KeyedTable[str, SharedLock]):
         pairs = {(job_id, row.name) for row in self.rows() for job_id in row.jobs}
         indexed = {(i, name) for i, names in self.names_by_job.items() for name in names}
         assert pairs == indexed, "the index of shared locks is wrong"
+
+
+def share_locks(state: State, caller: int, job_id: int, *, is_undo: bool = False) -> None:
+    """Put a call or an undo under the locks that its caller holds or runs under."""
+    table = state.tables.shared_locks
+    if caller not in state.tables.lock_queues.by_job and caller not in table.names_by_job:
+        return
+    for row in (*_held_by(state, caller), *table.of_job(caller)):
+        table.add(row, job_id, is_undo=is_undo or row.jobs.get(caller, False))
+
+
+def _held_by(state: State, job_id: int) -> Iterator[SharedLock]:
+    """Yield a row for each lock that the job holds. Semaphores are not shared."""
+    turn = state.tables.lock_queues.get(job_id)
+    if turn is None or state.level < LEVEL_19:
+        return
+    for name in turn.wants:
+        lock = state.tables.locks.by_name.get(name)
+        if lock is None or lock.size > 1 or lock.holders[0].job_id != job_id:
+            continue
+        row = state.tables.shared_locks.by_name.setdefault(name, SharedLock(name, job_id, {}))
+        if row.holder_id == job_id:
+            yield row

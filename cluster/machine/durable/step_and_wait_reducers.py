@@ -88,6 +88,7 @@ from cluster.machine.jobs.lock_cycles import (
     offer_locks_to_sender,
 )
 from cluster.machine.jobs.lock_retention import Retention, awaits_sender, retention_of
+from cluster.machine.jobs.streamed_jobs import StreamedJobs
 from cluster.machine.limits import adaptive_concurrency, circuit_breakers
 from cluster.machine.mailboxes import delivery
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
@@ -469,7 +470,9 @@ def _call(state: State, job: Job, row: Function, move: Call, effects: Effects) -
         return rejection
     if move.streams_after is not None:
         after = job.attempt, move.streams_after
-        state.tables[StreamedCalls].add(state, job.id, job.spec_row.spec.queue, wait, after)
+        streamed_calls = state.tables[StreamedCalls]
+        streamed_calls.make_room(state.tables[StreamedJobs], state.tables.is_live_or_dead)
+        streamed_calls.add(job.id, job.spec_row.spec.queue, wait, after)
     break_cycles(state, job.id, [wait.awaited_job], effects)
     return rejection
 

@@ -7,7 +7,7 @@ callers, until newer rows need the room.
 The leader keeps the chunks of a called job until one or two minutes after its caller has ended.
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -18,7 +18,6 @@ from cluster.machine.jobs.streamed_jobs import EXAMINED_AT_ONCE, StreamedJobs
 
 if TYPE_CHECKING:
     from cluster.machine.durable.step_journal import Wait
-    from cluster.machine.state import State
 
 ALL_CALLS_MAX = 50_000  # Live callers and dead letters keep their rows beyond this limit.
 CALLS_MAX = 1_000  # The latest calls of one caller.
@@ -88,12 +87,8 @@ class StreamedCalls(KeyedTable[int, StreamingCaller]):
             if not self._callers[called_id]:
                 del self._callers[called_id]
 
-    def add(
-        self, state: State, job_id: int, queue: str, wait: Wait, after: tuple[int, int]
-    ) -> None:
+    def add(self, job_id: int, queue: str, wait: Wait, after: tuple[int, int]) -> None:
         """Record the call that has opened `wait`."""
-        if self._calls_count >= ALL_CALLS_MAX:
-            self._make_room(state)
         row = self._rows.get(job_id) or StreamingCaller(job_id, queue)
         namesakes = (each for each in reversed(row.calls) if each.stable_name == wait.stable_name)
         repeats_job = next((each.job_id for each in namesakes), 0)
@@ -101,11 +96,14 @@ class StreamedCalls(KeyedTable[int, StreamingCaller]):
         calls = (*row.calls, call)[-CALLS_MAX:]
         self.put(StreamingCaller(job_id, queue, calls, row.next_number + 1 - len(calls)))
 
-    def _make_room(self, state: State) -> None:
+    def make_room(self, streamed: StreamedJobs, is_stored: Callable[[int], bool]) -> None:
+        """Drop some rows of a full table, but none of a job for which `is_stored` is true."""
+        if self._calls_count < ALL_CALLS_MAX:
+            return
         for row in [*islice(self._rows.values(), EXAMINED_AT_ONCE)]:
-            if row.job_id in state.tables.jobs or row.job_id in state.tables.dead:
+            if is_stored(row.job_id):
                 self._rows[row.job_id] = self._rows.pop(row.job_id)
             else:
                 self.drop(row.job_id)
                 attempt, _ = row.calls[-1].after
-                state.tables[StreamedJobs].add(state, row.job_id, attempt)  # Readers get a gap.
+                streamed.add(row.job_id, attempt, is_stored)  # Readers get a gap.

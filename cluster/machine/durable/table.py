@@ -162,28 +162,6 @@ class Functions:
         row = self.by_job.get(job_id)
         return row is not None and row.attempt == attempt
 
-    def cleans_up(self, job: Job, state: State) -> bool:
-        """Return whether this job's function is resumed for a cancellation or deadline."""
-        row, declaration = self.by_job.get(job.id), self.declarations.by_job.get(job.id)
-        if row is None:
-            return False
-        if declaration is not None and not declaration.cleans_up:
-            # A later attempt on a worker of release 0.2.0 may have found clean-up.
-            return state.level >= LEVEL_14 and any(
-                each.kind == CLEAN_UP and each.attempt > declaration.attempt for each in row.records
-            )
-        # Workers of release 0.2.0 save a record if they find clean-up. Only a cluster that has run
-        # at level 13 resumes their functions without that record.
-        if declaration is None and not state.has_strict_defaults:
-            return row.has_clean_up()
-        has_moved = job.state == lifecycle.RUNNING and row.attempt == job.attempt
-        if has_moved and self.may_ignore_cancellation(row, job.attempt):
-            return False
-        if declaration is not None or row.times_away or row.waits:
-            return True
-        # Jobs on external engines save only completed steps, and are stopped by their worker.
-        return any(record.kind != COMPLETED for record in row.records)
-
     def may_ignore_cancellation(self, row: Function, attempt: int) -> bool:
         """Return whether this attempt has not promised to act on a cancellation record. That is
         the case on the workers of earlier releases."""
@@ -280,15 +258,6 @@ class Functions:
                 del jobs[row.job_id]
             if not isinstance(jobs, dict) or not jobs:
                 del self._waiting[event]
-
-    def note_cancelled_waits(self, job_id: int, state: State) -> None:
-        """Remember the open waits of a job that is being cancelled or is ending."""
-        row = self.by_job.get(job_id)
-        if row is None or not row.waits or state.level < LEVEL_15:
-            return
-        waits = {each.name: each for each in row.cancelled_waits}
-        waits |= {each.name: replace(each, due_ms=state.now_ms) for each in row.waits}
-        row.cancelled_waits = tuple(waits.values())
 
     def close_all(self, job_id: int) -> None:
         """Close all waits of a job. Its next attempt opens them again."""
@@ -546,3 +515,38 @@ class PastEvents:
             "the event indexes differ"
         )
         assert all(self.by_name.values()), "a name without events is kept"
+
+
+def is_resumed_for_clean_up(state: State, job: Job) -> bool:
+    """Return whether this job's function is resumed for a cancellation or deadline."""
+    table = state.tables.functions
+    row = table.by_job.get(job.id)
+    declaration = table.declarations.by_job.get(job.id)
+    if row is None:
+        return False
+    if declaration is not None and not declaration.cleans_up:
+        # A later attempt on a worker of release 0.2.0 may have found clean-up.
+        return state.level >= LEVEL_14 and any(
+            each.kind == CLEAN_UP and each.attempt > declaration.attempt for each in row.records
+        )
+    # Workers of release 0.2.0 save a record if they find clean-up. Only a cluster that has run
+    # at level 13 resumes their functions without that record.
+    if declaration is None and not state.has_strict_defaults:
+        return row.has_clean_up()
+    has_moved = job.state == lifecycle.RUNNING and row.attempt == job.attempt
+    if has_moved and table.may_ignore_cancellation(row, job.attempt):
+        return False
+    if declaration is not None or row.times_away or row.waits:
+        return True
+    # Jobs on external engines save only completed steps, and are stopped by their worker.
+    return any(record.kind != COMPLETED for record in row.records)
+
+
+def note_cancelled_waits(state: State, job_id: int) -> None:
+    """Remember the open waits of a job that is being cancelled or is ending."""
+    row = state.tables.functions.by_job.get(job_id)
+    if row is None or not row.waits or state.level < LEVEL_15:
+        return
+    waits = {each.name: each for each in row.cancelled_waits}
+    waits |= {each.name: replace(each, due_ms=state.now_ms) for each in row.waits}
+    row.cancelled_waits = tuple(waits.values())

@@ -46,7 +46,7 @@ class NoteCleanedStore(Struct, array_like=True, frozen=True, gc=False, tag=491):
     versioning: str
 
 
-RESOURCE_TYPE = ResourceType(
+ERASURE_TYPE = ResourceType(
     name="erasure",
     level=LEVEL_16,
     later={
@@ -56,7 +56,6 @@ RESOURCE_TYPE = ResourceType(
     counts_as="audit",
     tables=(Erasures, ScrubRequests, CleanedStores),
     commands=(EraseWork, SettleErasedFiles, RequestScrub, NoteCleanedStore),
-    reducers=("erasures.reducers",),
     refusals={
         Rejected.IN_USE: (
             "conflict",

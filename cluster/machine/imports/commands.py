@@ -230,10 +230,9 @@ class Imported(Done, array_like=True, frozen=True, gc=False):
     new_ids: list[int]
 
 
-RESOURCE_TYPE = ResourceType(
+IMPORT_TYPE = ResourceType(
     name="import",
     level=LEVEL_13,
     commands=(ImportLost, ImportSignals),
     later={LEVEL_14: (ImportSignals,), LEVEL_19: ("StoredJob.holder", "StoredJob.output_types")},
-    reducers=("imports.reducer",),
 )

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from cluster.machine.durable import event_retention
 from cluster.machine.durable.child_call_table import CALLS, Caller
+from cluster.machine.durable.loose_ends import note_outlasting
 from cluster.machine.durable.step_and_wait_reducers import deliver_past_event
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.effects import Effects, Finished
@@ -254,7 +255,7 @@ def _resume(state: State, item: StoredJob, job: Job, waits: Dependents, effects:
             _repeat_call(state, tables.callers.get(job.id), child_id, effects)
     for caller in tables.callers.callers_of(job.id):
         if caller.calls[job.id].awaits_retry:
-            tables.loose_ends.outlast(state, job.id, caller.job_id)
+            note_outlasting(state, job.id, caller.job_id)
     if function is not None:
         for wait in function.waits:
             if wait.events and not is_receive(wait):

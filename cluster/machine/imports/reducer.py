@@ -9,7 +9,7 @@ was lost.
 from copy import deepcopy
 
 from cluster.machine import cells
-from cluster.machine.access.tenant_records import NO_TENANT, record_settings, tenant_names
+from cluster.machine.access.tenant_records import NO_TENANT, record_settings
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected, Result, Submitted
@@ -105,7 +105,7 @@ def _tenant_refusals(state: State, command: ImportLost) -> dict[str, Refusal]:
         if new is not None and new.box != old.box and not 0 < new.made_ms == old.made_ms:
             refusals[old.tenant] = "other_data_key"
     for tenant in command.tenants:
-        if tenant not in tenant_names(state):
+        if tenant not in state.tenant_names():
             refusals[tenant] = "no_tenant"
     for entry in tables.audit.rows() if command.tenants else ():
         if entry.at_ms >= command.cut_ms and entry.deleted_tenant:

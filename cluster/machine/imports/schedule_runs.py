@@ -2,7 +2,7 @@
 
 from cluster.machine.imports.commands import StoredJob, StoredWorkflow
 from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.ledger import TRIGGERED, Interval
+from cluster.machine.schedules.ledger import TRIGGERED, Interval, trim_ledger
 from cluster.machine.schedules.ledger_updates import record_run, stored_ledger
 from cluster.machine.state import State
 from cluster.machine.tables import JobExtra
@@ -30,4 +30,4 @@ def record_imported_run(state: State, item: StoredJob | StoredWorkflow) -> None:
         ended_ms=ended_ms,
     )  # fmt: skip
     record_run(ledger, interval)
-    state.tables.ledgers.trim(state, ledger)
+    trim_ledger(state, ledger)

@@ -17,6 +17,7 @@ from cluster.machine.jobs import lifecycle, per_job_cost_totals
 from cluster.machine.jobs.create_cancel_expire import fail_pending_job
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
 from cluster.machine.jobs.ending.side_data_for_history import needs_lookup
+from cluster.machine.jobs.finishing import end_functions
 from cluster.machine.jobs.has_side_table_entries import has_any
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
 from cluster.machine.jobs.storage import bulk_fast_paths
@@ -120,7 +121,7 @@ def _complete_and_clean_up(
         for job in jobs:
             tables.checkpoints.drop(job.id)
     if has_any(tables.functions.by_job, ids):
-        state.end_functions(jobs, effects)
+        end_functions(state, jobs, effects)
     if len(tables.breakers):
         for job in jobs:
             circuit_breakers.record_success(state, job)
@@ -175,7 +176,7 @@ def _remove_completed(
             if tables.stopping.by_job:
                 record_stopped(state, job_id, attempt, reporter_id)
             continue
-        # State.release_worker and State.finish are inlined, because this loop is the hot path.
+        # `release_worker` and `finish_job` are inlined, because this loop is the hot path.
         job.state = lifecycle.COMPLETED
         if job.worker_id != worker_id:  # neighbours mostly ran on the same worker
             worker_id = job.worker_id

@@ -16,7 +16,7 @@ from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_14, LEV
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.snapshot_record_splitting import DictRows
-from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import Tenancy, TenantUsage, prefix_owner
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.jobs import lifecycle
 
@@ -96,16 +96,16 @@ class Checkpoints:
         last."""
         return self._attempts.get(job_id) == attempt
 
-    def put(self, state: State, row: Checkpoint) -> bool:
+    def put(self, tenancy: Tenancy, row: Checkpoint) -> bool:
         """Store or delete a checkpoint. Returns False if the table has no room."""
         old_state = self.find(row.job_id)
         growth = len(row.state) - len(old_state)
-        is_exempt = state.level >= LEVEL_14 and len(row.state) <= EXEMPT_BYTES
+        is_exempt = tenancy.level >= LEVEL_14 and len(row.state) <= EXEMPT_BYTES
         if (
             growth > 0
             and not is_exempt
             and not self.usage.has_room(
-                state, row.owner, growth, limit=TOTAL_BYTES_MAX, share=BYTES_SHARE
+                tenancy, row.owner, growth, limit=TOTAL_BYTES_MAX, share=BYTES_SHARE
             )
         ):
             return False
@@ -115,12 +115,12 @@ class Checkpoints:
             self._store(row)
         return True
 
-    def restore(self, state: State, row: Checkpoint) -> None:
+    def restore(self, tenancy: Tenancy, row: Checkpoint) -> None:
         """Put back a checkpoint that was accepted before. Below level 14, a full table drops it."""
-        if state.level >= LEVEL_14:
+        if tenancy.level >= LEVEL_14:
             self._store(row)
         else:
-            self.put(state, row)
+            self.put(tenancy, row)
 
     def _store(self, row: Checkpoint) -> None:
         self.usage.add(self._owners.pop(row.job_id, ""), -len(self.find(row.job_id)))
@@ -192,7 +192,7 @@ def save_checkpoints(state: State, command: SaveCheckpoints, effects: Effects) -
     return Settled(refused) if refused else NONE_REFUSED
 
 
-RESOURCE_TYPE = ResourceType(
+CHECKPOINT_TYPE = ResourceType(
     name="checkpoint",
     level=LEVEL_6,
     counts_as="steps",

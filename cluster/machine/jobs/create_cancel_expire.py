@@ -11,6 +11,7 @@ from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import cancel_running
+from cluster.machine.jobs.finishing import finish_as_dead_letter, finish_job, release_worker
 from cluster.machine.jobs.storage import create_delay_discard
 from cluster.machine.jobs.storage.rows import NO_TIMING, JobTiming
 from cluster.machine.jobs.storage.submit_commands import MixedGroup, StepGroup
@@ -191,13 +192,13 @@ def cancel_one(state: State, job: Job, reason: str, effects: Effects) -> None:
         return
     if job.state == lifecycle.RUNNING:
         effects.jobs_stopped.append((job.worker_id, job.id, job.attempt))
-        state.release_worker(job)
+        release_worker(state, job)
     else:
         effects.jobs_withdrawn.append(job)
         state.timers.release(job)
     state.totals.cancelled += 1
     finished = Finished(job, state.now_ms, None, "cancelled", reason)
-    state.finish(job, next_state, finished, effects)
+    finish_job(state, job, next_state, finished, effects)
 
 
 def fail_pending_job(
@@ -207,4 +208,4 @@ def fail_pending_job(
     effects.jobs_withdrawn.append(job)
     state.timers.release(job)
     finished = Finished(job, state.now_ms, None, error_type, message)
-    state.dead_letter(job, finished, effects)
+    finish_as_dead_letter(state, job, finished, effects)

@@ -21,7 +21,7 @@ from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.yielding_generators import as_yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result
 from cluster.machine.durable.call_origins import recover_call_seeds
-from cluster.machine.durable.repair_decisions import Decision
+from cluster.machine.durable.repair_decisions import Decision, is_current_for_function
 from cluster.machine.durable.retry_obstacles import (
     RetryObstacle,
     find_obstacle,
@@ -251,10 +251,10 @@ def retry_jobs(state: State, command: RetryJobs, effects: Effects) -> Yielding[R
     for chunk in _replay_chunks(state, command.job_ids):
         if codes:
             yield
-        before_image = undo_log.before_replay(state, chunk) if command.undo_id else None
+        before_image = undo_recording.before_replay(state, chunk) if command.undo_id else None
         codes += [_retry_one(state, job_id, command, effects) for job_id in chunk]
         if before_image is not None:
-            undo_log.record_replayed(state, before_image)
+            undo_recording.record_replayed(state, before_image)
     return PerJobCodes(codes)
 
 
@@ -265,7 +265,7 @@ def _replay_chunks(state: State, job_ids: list[int]) -> Iterator[list[int]]:
     def size(job_id: int) -> int:
         function = state.tables.functions.find(job_id) if state.level >= LEVEL_14 else None
         step_bytes = 0 if function is None else function.size
-        return dead_letter_bytes(state.tables.undo_log.letters(state, [job_id])) + step_bytes
+        return dead_letter_bytes(undo_recording.letters_among(state, [job_id])) + step_bytes
 
     def weight(ids: list[int]) -> int:
         return sum(map(size, ids))
@@ -290,7 +290,11 @@ def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected 
     if rejection := own_replay_refusal(state, dead):
         return rejection
     if (decision := _decision_of(command, dead.job.id)) is not None:
-        return None if decision.is_current(state, dead.job.id) else Rejected.STALE_VERSION
+        return (
+            None
+            if is_current_for_function(state, decision, dead.job.id)
+            else Rejected.STALE_VERSION
+        )
     if dead.job.id in state.tables.functions.by_job and obstacle_of(state, dead.job.id, command):
         return Rejected.STEPS_FOLLOWED
     return None
@@ -525,7 +529,9 @@ def purge_dead(state: State, command: PurgeDead, effects: Effects) -> Yielding[R
                 yield
             if command.undo_id:
                 chunk = command.job_ids[len(codes) : len(codes) + LETTERS_PER_YIELD]
-                yield from undo_log.keep(state, "purged", undo_log.letters(state, chunk))
+                yield from undo_recording.record_letters(
+                    state, "purged", undo_recording.letters_among(state, chunk)
+                )
         letter = delete_dead_letter(state, job_id)
         codes.append(0 if letter is not None else int(_why_not_dead(state, job_id)))
         if letter is not None and state.tables.watched:
@@ -598,3 +604,6 @@ def _id_chunks(state: State, job_filter: JobFilter, before_id: int) -> Iterator[
     while ids := [*islice(state.tables.dead.ids_below(before_id), JOBS_PER_YIELD)]:
         yield ids
         before_id = ids[-1]
+
+
+from cluster.machine.undo import log as undo_recording  # noqa: E402

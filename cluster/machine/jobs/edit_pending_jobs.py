@@ -12,6 +12,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
 from cluster.machine.durable.child_calls import cancel_calls
+from cluster.machine.durable.repair_decisions import is_current_for_function
 from cluster.machine.durable.steps_kept_on_retry import apply_trim, has_begun, trim_for_retry
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
@@ -65,7 +66,7 @@ def change_job(state: State, command: ChangeJob, effects: Effects) -> Result:
         return Rejected.NOT_READY
     if command.decision is not None:
         is_stopped = job.id in state.tables.functions.declarations.diverged
-        if not (is_stopped and command.decision.is_current(state, job.id)):
+        if not (is_stopped and is_current_for_function(state, command.decision, job.id)):
             return Rejected.STALE_VERSION
     elif command.changes.payload is not None and has_begun(state, job.id):
         return Rejected.NOT_READY  # Its steps have acted on the old payload.

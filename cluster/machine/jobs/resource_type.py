@@ -20,6 +20,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_18,
     LEVEL_19,
 )
+from cluster.machine.base.reducer_registry import audit_view, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
@@ -70,40 +71,7 @@ def jobs_audit_target(job_ids: list[int]) -> str:
     return f"jobs {', '.join(map(str, job_ids[:IDS_SHOWN_MAX]))}{more}"
 
 
-def _audit_view(state: State, command: Any) -> tuple[str, Any]:
-    if not isinstance(command, ChangeJob):
-        return jobs_audit_target(command.job_ids), None
-    job = state.tables.jobs.get(command.job_id)
-    details = job and {
-        "queue": job.spec_row.spec.queue,
-        "priority": job.spec_row.spec.priority,
-        "run_at_ms": job.run_at_ms,
-        "payload_crc32": zlib.crc32(bytes(job.payload)),
-    }
-    return jobs_audit_target([command.job_id]), details
-
-
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Delete a deleted tenant's relays, idle queues and leftover keys. Such a key would give
-    a new tenant of that name an old job in place of a new one."""
-    yield from forget_relays(state, tenant, effects)
-    tables, prefix = state.tables, f"{tenant}."
-    if state.level < LEVEL_12 or tables.idle_queues is None:
-        return
-    for name in [name for name in tables.idle_queues if name.startswith(prefix)]:
-        del tables.idle_queues[name], tables.queues[name]
-        yield
-    yield from tables.uniques.erase(
-        lambda key, record: key.startswith(prefix) and record.expires_ms > 0
-    )
-    if state.level >= LEVEL_13:
-        beginnings = prefix, RECEIPT_PREFIX + prefix
-        yield from tables.requests.erase(
-            lambda key, _: key.startswith(beginnings) and SCOPE_SEPARATOR in key
-        )
-
-
-RESOURCE_TYPE = ResourceType(
+JOB_TYPE = ResourceType(
     name="job",
     level=BASE_LEVEL,
     later={
@@ -208,19 +176,6 @@ RESOURCE_TYPE = ResourceType(
         RemakeJobs: "remake",
         PurgeDead: "purge",
     },
-    reducers=(
-        "jobs.assign_and_complete",
-        "jobs.edit_pending_jobs",
-        "jobs.ending.failed_attempts",
-        "jobs.same_entry_assignment",
-        "jobs.ending.missing_release_timeout",
-        "jobs.keys.rate_limit_cost_correction",
-        "jobs.keys.attach_limit_keys",
-        "jobs.links.dependencies_and_callbacks",
-        "jobs.submit_and_cancel",
-    ),
-    audit_view=_audit_view,
-    forget=_delete_tenant_rows,
     refusals={
         Rejected.UNKNOWN_JOB: ("unknown_job", "no job has this id"),
         Rejected.STALE_ATTEMPT: (
@@ -250,3 +205,38 @@ RESOURCE_TYPE = ResourceType(
         ),
     },
 )
+
+
+@audit_view(JOB_TYPE)
+def _describe_job(state: State, command: Any) -> tuple[str, Any]:
+    if not isinstance(command, ChangeJob):
+        return jobs_audit_target(command.job_ids), None
+    job = state.tables.jobs.get(command.job_id)
+    details = job and {
+        "queue": job.spec_row.spec.queue,
+        "priority": job.spec_row.spec.priority,
+        "run_at_ms": job.run_at_ms,
+        "payload_crc32": zlib.crc32(bytes(job.payload)),
+    }
+    return jobs_audit_target([command.job_id]), details
+
+
+@tenant_deletion(JOB_TYPE)
+def _delete_job_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    """Delete a deleted tenant's relays, idle queues and leftover keys. Such a key would give
+    a new tenant of that name an old job in place of a new one."""
+    yield from forget_relays(state, tenant, effects)
+    tables, prefix = state.tables, f"{tenant}."
+    if state.level < LEVEL_12 or tables.idle_queues is None:
+        return
+    for name in [name for name in tables.idle_queues if name.startswith(prefix)]:
+        del tables.idle_queues[name], tables.queues[name]
+        yield
+    yield from tables.uniques.erase(
+        lambda key, record: key.startswith(prefix) and record.expires_ms > 0
+    )
+    if state.level >= LEVEL_13:
+        beginnings = prefix, RECEIPT_PREFIX + prefix
+        yield from tables.requests.erase(
+            lambda key, _: key.startswith(beginnings) and SCOPE_SEPARATOR in key
+        )

@@ -4,6 +4,7 @@ A leader that has no chunks of an attempt learns here whether a reader has misse
 never streams has no row. Rows outlive their jobs, until newer rows need the room.
 """
 
+from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -54,10 +55,11 @@ class StreamedJobs(KeyedTable[int, StreamedJob]):
         row = self._rows.get(job_id)
         return () if row is None else row.attempts
 
-    def add(self, state: State, job_id: int, attempt: int) -> None:
+    def add(self, job_id: int, attempt: int, is_stored: Callable[[int], bool]) -> None:
+        """Record an attempt. A full table drops no job for which `is_stored` is true."""
         known = self.attempts_of(job_id)
         if not known and len(self._rows) >= JOBS_MAX:
-            self._make_room(state)
+            self._make_room(is_stored)
         attempts = tuple(sorted({*known, attempt})[-ATTEMPTS_MAX:])
         self.put(StreamedJob(job_id, attempts, self.evicted_up_to_id))
 
@@ -71,10 +73,10 @@ class StreamedJobs(KeyedTable[int, StreamedJob]):
             return True
         return any(attempt in attempts for attempt in known)
 
-    def _make_room(self, state: State) -> None:
+    def _make_room(self, is_stored: Callable[[int], bool]) -> None:
         for job_id in [*islice(self._rows, EXAMINED_AT_ONCE)]:
             row = self._rows.pop(job_id)
-            if job_id in state.tables.jobs or job_id in state.tables.dead:
+            if is_stored(job_id):
                 self._rows[job_id] = row
             else:
                 self.evicted_up_to_id = max(self.evicted_up_to_id, job_id)
@@ -82,11 +84,11 @@ class StreamedJobs(KeyedTable[int, StreamedJob]):
 
 @reduces(NoteStreaming)
 def note_streaming(state: State, command: NoteStreaming, effects: Effects) -> Result:
-    state.tables[StreamedJobs].add(state, command.job_id, command.attempt)
+    state.tables[StreamedJobs].add(command.job_id, command.attempt, state.tables.is_live_or_dead)
     return DONE
 
 
-RESOURCE_TYPE = ResourceType(
+STREAM_TYPE = ResourceType(
     name="stream",
     level=LEVEL_15,
     counts_as="jobs",

@@ -60,6 +60,7 @@ from cluster.machine.jobs.storage.rows import shared_number
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CANCEL_PREVIOUS
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job, JobExtra
+from cluster.machine.undo.log import record_live
 from quorate.wire.parsing.encoded_attributes import is_cache_key
 
 CREATIONS_PER_YIELD = 200  # groups, or jobs with unique keys, between yields
@@ -489,7 +490,8 @@ def _calls_to_stop(state: State, job_ids: list[int]) -> set[int]:
 
 @reduces(CancelJobs)
 def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Yielding[Result]:
-    codes, undo_log = list[int](), state.tables.undo_log
+    codes = list[int]()
+    undo_log = state.tables.undo_log
     undo_log.current_entry_id = command.undo_id
     for start in range(0, len(command.job_ids), CANCELLATIONS_PER_YIELD):
         if start:
@@ -509,7 +511,7 @@ def cancel_without_clean_up(
 @bulk_fast_paths.cancel.with_fallback_in_steps
 def _cancel(state: State, command: CancelJobs, effects: Effects) -> Yielding[list[int]]:
     """Record jobs in the undo log and cancel them. Return a result code for each job."""
-    ids, undo_log = command.job_ids, state.tables.undo_log
+    ids = command.job_ids
     jobs = state.mutable_jobs(ids)
     cleaning_up = set[int]()
     if not isinstance(command, CancelWithoutCleanUp):
@@ -517,7 +519,7 @@ def _cancel(state: State, command: CancelJobs, effects: Effects) -> Yielding[lis
     if command.undo_id:  # A cancellation that runs clean-up steps cannot be undone.
         running_ids = _running_ids(jobs) if command.only_pending else ()
         live = {job.id: job for job in jobs if job is not None and job.id not in running_ids}
-        yield from undo_log.record_live(state, [live[i] for i in live if i not in cleaning_up])
+        yield from record_live(state, [live[i] for i in live if i not in cleaning_up])
     return _cancel_rows(state, command, jobs, cleaning_up, effects)
 
 

@@ -73,6 +73,7 @@ def limits_to_lower(tables: Tables, job: Job) -> list[LimitCheck]:
 def record_outage(state: State, job: Job) -> None:
     """Lower the adaptive limits of a running job that has met an outage error."""
     table = state.tables.lowered_limits
+    note_freed = state.tables.job_keys.freed.append
     for limit, subject, running, _ in limits_to_lower(state.tables, job):
         jobs = limit.concurrency
         pause_ms = RECOVERY_MS
@@ -80,7 +81,7 @@ def record_outage(state: State, job: Job) -> None:
             jobs = min(running, jobs)
             pause_ms = min(old.first_pause_ms * (2 if old.is_recovering else 1), PAUSE_MAX_MS)
             table.drop(subject)  # The rows stay in the order of their last outage errors.
-        elif limit.concurrency == 1 or not table.make_room(state, subject):
+        elif limit.concurrency == 1 or not table.make_room(state, subject, note_freed):
             continue
         row = LoweredLimit(
             kind="key" if subject.kind == "key" else "task",

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_18
-from cluster.machine.base.reducer_registry import KeyedTable, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Ms
-from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import Tenancy, TenantUsage, prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.limits.table import SCOPE_SEPARATOR, Calendar, Limit, Name
@@ -132,10 +132,10 @@ class BudgetSpending(KeyedTable[Account, AccountSpending]):
         before = self.units_of(account)
         self.put(AccountSpending(*account, {**before, scope: before.get(scope, 0) + units}))
 
-    def has_room(self, state: State, account: Account) -> bool:
+    def has_room(self, tenancy: Tenancy, account: Account) -> bool:
         owner = prefix_owner(account.name)
         return account in self._rows or self.usage.has_room(
-            state, owner, 1, limit=SPENDING_MAX, share=SPENDING_SHARE
+            tenancy, owner, 1, limit=SPENDING_MAX, share=SPENDING_SHARE
         )
 
     def check(self) -> None:
@@ -170,18 +170,18 @@ def end_period(state: State, key: str, due_ms: int, effects: Effects) -> Yieldin
         effects.limits_changed.append(PERIODS_CHANGED)
 
 
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    spending = state.tables.budget_spending
-    for account in [each for each in spending.by_account if prefix_owner(each.name) == tenant]:
-        spending.drop(account)
-        yield
-
-
-RESOURCE_TYPE = ResourceType(
+BUDGET_TYPE = ResourceType(
     name="budget",
     level=LEVEL_18,
     counts_as="definitions",
     tables=(BudgetPeriods, BudgetSpending),
     commands=(OpenBudgetPeriod,),
-    forget=_delete_tenant_rows,
 )
+
+
+@tenant_deletion(BUDGET_TYPE)
+def _delete_budget_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    spending = state.tables.budget_spending
+    for account in [each for each in spending.by_account if prefix_owner(each.name) == tenant]:
+        spending.drop(account)
+        yield

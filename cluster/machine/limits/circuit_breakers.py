@@ -26,10 +26,10 @@ from cluster.machine.access.tenant_task_names import (
     tenant_task_prefix,
 )
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_18
-from cluster.machine.base.reducer_registry import KeyedTable, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, audit_view, reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Ms
-from cluster.machine.base.tenant_row_quotas import TenantUsage, table_full_message
+from cluster.machine.base.tenant_row_quotas import Tenancy, TenantUsage, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.limits.table import MS_NS, PROBE_MS, Limit, LimitSubject, Name, Rate, Value
 
@@ -102,13 +102,13 @@ class Breakers(KeyedTable[LimitSubject, Breaker]):
         self.usage = TenantUsage()
         self._by_owner: dict[str, dict[LimitSubject, None]] = {}  # in the order of `_rows`
 
-    def make_room(self, state: State, subject: LimitSubject) -> bool:
+    def make_room(self, tenancy: Tenancy, subject: LimitSubject) -> bool:
         """Return whether there is room for a new breaker. If the table is full, evict the owner's
         breaker with the oldest last failure, provided that it is closed."""
-        if self.usage.has_room(state, subject.owner, 1, limit=BREAKERS_MAX, share=BREAKERS_SHARE):
+        if self.usage.has_room(tenancy, subject.owner, 1, limit=BREAKERS_MAX, share=BREAKERS_SHARE):
             return True
         owner_breakers = self._by_owner.get(subject.owner, {})
-        oldest = next(iter(owner_breakers if state.level >= LEVEL_12 else self._rows), None)
+        oldest = next(iter(owner_breakers if tenancy.level >= LEVEL_12 else self._rows), None)
         if oldest is None or oldest in self.open:
             return False
         self.drop(oldest)
@@ -321,14 +321,35 @@ def set_breaker(state: State, command: SetBreaker, effects: Effects) -> Result:
     return DONE
 
 
-def _audit_view(state: State, command: SetBreaker) -> tuple[str, Any]:
+BREAKER_TYPE = ResourceType(
+    name="breaker",
+    level=LEVEL_6,
+    later={LEVEL_18: ("Breaker.probe_waits",)},
+    counts_as="definitions",
+    tables=(Breakers,),
+    audited={SetBreaker: "change"},
+    of_tenants=("breaker of task", "breaker of key"),
+    refusals={
+        Rejected.FULL: (
+            "conflict",
+            table_full_message(
+                "circuit breakers", BREAKERS_MAX, BREAKERS_SHARE, "Close one first."
+            ),
+        )
+    },
+)
+
+
+@audit_view(BREAKER_TYPE)
+def _describe_breaker(state: State, command: SetBreaker) -> tuple[str, Any]:
     subject = LimitSubject(command.kind, command.name, command.value)
     row = state.tables.breakers.find(breaker_of(subject))
     details = {"opened_ms": row.opened_ms, "note": row.note} if row is not None else None
     return f"breaker of {task_name_for_audit(state, ' '.join(subject).strip())}", details
 
 
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+@tenant_deletion(BREAKER_TYPE)
+def _delete_breaker_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     task_prefix = tenant_task_prefix(state, tenant)
     for row in [*state.tables.breakers.rows()]:
         if row.value and row.name.startswith(f"{tenant}."):  # a key's breaker: tasks have no value
@@ -339,24 +360,3 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
             continue
         set_breaker(state, command, effects)
         yield
-
-
-RESOURCE_TYPE = ResourceType(
-    name="breaker",
-    level=LEVEL_6,
-    later={LEVEL_18: ("Breaker.probe_waits",)},
-    counts_as="definitions",
-    tables=(Breakers,),
-    audited={SetBreaker: "change"},
-    audit_view=_audit_view,
-    of_tenants=("breaker of task", "breaker of key"),
-    forget=_delete_tenant_rows,
-    refusals={
-        Rejected.FULL: (
-            "conflict",
-            table_full_message(
-                "circuit breakers", BREAKERS_MAX, BREAKERS_SHARE, "Close one first."
-            ),
-        )
-    },
-)

@@ -23,6 +23,7 @@ from cluster.machine.task_declarations import LimitScope
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsages, SubjectCosts
+    from cluster.machine.state import State
     from cluster.machine.tables import Job, Tables
 
 LANES_CACHED = 10_000
@@ -168,13 +169,6 @@ class DeclaredLimits:
                 running[subject] += 1
         return running
 
-    def follow_changes(self, effects: Effects) -> None:
-        """Make changed limits take effect. Runs after the command that may have changed them."""
-        before = self._tables.limits.in_code
-        if self.rebuild():
-            self.drop_obsolete_state()
-            effects.limits_changed += (*before.values(), *self._tables.limits.in_code.values())
-
     def drop_obsolete_state(self) -> None:
         """Drop the breakers and lowered values of limits that were removed or overridden."""
         tables = self._tables
@@ -209,3 +203,11 @@ def _lane_limits(lane: Lane, scope: LimitScope) -> LaneLimits:
             name = f"{tenant}.{limit.name}"
             keys[name] = scoped_name(name, scope.name)
     return LaneLimits(task, keys)
+
+
+def follow_declared_limits(state: State, effects: Effects) -> None:
+    """Make changed limits take effect. Runs after the command that may have changed them."""
+    before = state.tables.limits.in_code
+    if state.tables.declared_limits.rebuild():
+        state.tables.declared_limits.drop_obsolete_state()
+        effects.limits_changed += (*before.values(), *state.tables.limits.in_code.values())

@@ -4,8 +4,8 @@ The rules that change it are in `adaptive_concurrency`. The table passes each cu
 `Limits`, so that every gate finds the lowered limit where it would find the declared one.
 """
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated, Literal
+from collections.abc import Callable, Iterator
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct, json
 
@@ -13,11 +13,8 @@ from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import COUNT_MAX, Count, Id, Ms
-from cluster.machine.base.tenant_row_quotas import TenantUsage
+from cluster.machine.base.tenant_row_quotas import Tenancy, TenantUsage
 from cluster.machine.limits.table import Limits, LimitSubject, Name, Value
-
-if TYPE_CHECKING:
-    from cluster.machine.state import State
 
 LOWERED_MAX = 10_000
 LOWERED_SHARE = 1_000
@@ -90,6 +87,21 @@ class LoweredLimits(KeyedTable[LimitSubject, LoweredLimit]):
         self._rows[row.subject] = row
         self.limits.set_current(row.subject, row.concurrency)
 
+    def make_room(
+        self, tenancy: Tenancy, subject: LimitSubject, on_evicted: Callable[[LimitSubject], None]
+    ) -> bool:
+        """Return whether there is room for a new row. If the table is full, the owner's limit with
+        the oldest outage error returns to its declared number."""
+        owner = subject.owner
+        if self.usage.has_room(tenancy, owner, 1, limit=LOWERED_MAX, share=LOWERED_SHARE):
+            return True
+        if owner not in self.usage.by_owner:
+            return False
+        oldest = next(each for each in self._rows if each.owner == owner)
+        self.drop(oldest)
+        on_evicted(oldest)
+        return True
+
     def drop(self, subject: LimitSubject) -> None:
         if self._rows.pop(subject, None) is not None:
             self.usage.add(subject.owner, -1)
@@ -97,19 +109,6 @@ class LoweredLimits(KeyedTable[LimitSubject, LoweredLimit]):
 
     def expiries(self) -> Iterator[tuple[str, int]]:
         return (row.timer for row in self._rows.values())
-
-    def make_room(self, state: State, subject: LimitSubject) -> bool:
-        """Return whether there is room for a new row. If the table is full, the owner's limit with
-        the oldest outage error returns to its declared number."""
-        owner = subject.owner
-        if self.usage.has_room(state, owner, 1, limit=LOWERED_MAX, share=LOWERED_SHARE):
-            return True
-        if owner not in self.usage.by_owner:
-            return False
-        oldest = next(each for each in self._rows if each.owner == owner)
-        self.drop(oldest)
-        state.tables.job_keys.freed.append(oldest)
-        return True
 
     def follow_change(self, changed: LimitSubject) -> None:
         """Drop the rows that a changed or removed limit has made obsolete."""
@@ -134,12 +133,11 @@ class LoweredLimits(KeyedTable[LimitSubject, LoweredLimit]):
 
 
 # When a tenant is deleted, the removal of its limits also removes its rows.
-RESOURCE_TYPE = ResourceType(
+LOWERED_LIMIT_TYPE = ResourceType(
     name="lowered limit",
     level=LEVEL_17,
     later={LEVEL_18: ("LowerLimits.counts_for_breakers",)},
     counts_as="definitions",
     tables=(LoweredLimits,),
     commands=(LowerLimits,),
-    reducers=("limits.adaptive_concurrency",),
 )

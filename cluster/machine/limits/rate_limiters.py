@@ -243,7 +243,7 @@ class RateLimiters:
         assert all(debt.free_ns > 0 for debt in self._debts.values()), "a rate limiter has no time"
 
 
-RESOURCE_TYPE = ResourceType(
+START_TYPE = ResourceType(
     name="start",
     level=LEVEL_6,
     counts_as="definitions",

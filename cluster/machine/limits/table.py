@@ -23,7 +23,7 @@ from cluster.machine.access.tenant_task_names import (
 )
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_11, LEVEL_12, LEVEL_17, LEVEL_18
-from cluster.machine.base.reducer_registry import KeyedTable, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, audit_view, reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import COUNT_MAX, Count, Ms
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
@@ -677,35 +677,7 @@ def _unlimited_after(old: Limit, command: SetLimit) -> tuple[LimitField, ...]:
     return tuple(sorted({*kept, *command.unlimited}))
 
 
-def _audit_view(state: State, command: SetLimit) -> tuple[str, Any]:
-    subject = LimitSubject(command.kind, command.name, command.value)
-    row = state.tables.limits.find(subject)
-    details = {"concurrency": row.concurrency, "rate": to_builtins(row.rate)}
-    if row.breaker:
-        details["breaker"] = row.breaker
-    if row.budgets:
-        details["budgets"] = to_builtins(row.budgets)
-    if state.level >= LEVEL_11:
-        details |= {name: value for name in SHOWN_IF_SET if (value := getattr(row, name))}
-    name = task_name_for_audit(state, " ".join(subject).strip())
-    return f"limit of {name}", None if row.is_default else details
-
-
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    task_prefix = tenant_task_prefix(state, tenant)
-    for kind, name, value in [row.subject for row in state.tables.limits.rows()]:
-        is_tenant_owned = kind in ("queue", "key") and name.startswith(f"{tenant}.")
-        is_task = kind == "task" and name.startswith(task_prefix)
-        if is_tenant_owned or is_task or (kind, name) == ("tenant", tenant):
-            reset = SetLimit(
-                kind, name, value, 0, NO_RATE, 0, "", paused=False, breaker=0, probe_ms=0,
-                aging_ms=0, by_deadline=False, sticky_by="", budgets=(),
-            )  # fmt: skip
-            set_limit(state, reset, effects)
-            yield
-
-
-RESOURCE_TYPE = ResourceType(
+LIMIT_TYPE = ResourceType(
     name="limit",
     level=LEVEL_6,
     counts_as="definitions",
@@ -727,9 +699,37 @@ RESOURCE_TYPE = ResourceType(
         ),
     },
     audited={SetLimit: "change"},
-    audit_view=_audit_view,
     of_tenants=("limit of queue", "limit of task", "limit of key"),
     tenants=("limit of tenant",),
-    forget=_delete_tenant_rows,
     refusals={Rejected.FULL: ("conflict", table_full_message("limits", LIMITS_MAX, LIMITS_SHARE))},
 )
+
+
+@audit_view(LIMIT_TYPE)
+def _describe_limit(state: State, command: SetLimit) -> tuple[str, Any]:
+    subject = LimitSubject(command.kind, command.name, command.value)
+    row = state.tables.limits.find(subject)
+    details = {"concurrency": row.concurrency, "rate": to_builtins(row.rate)}
+    if row.breaker:
+        details["breaker"] = row.breaker
+    if row.budgets:
+        details["budgets"] = to_builtins(row.budgets)
+    if state.level >= LEVEL_11:
+        details |= {name: value for name in SHOWN_IF_SET if (value := getattr(row, name))}
+    name = task_name_for_audit(state, " ".join(subject).strip())
+    return f"limit of {name}", None if row.is_default else details
+
+
+@tenant_deletion(LIMIT_TYPE)
+def _delete_limit_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    task_prefix = tenant_task_prefix(state, tenant)
+    for kind, name, value in [row.subject for row in state.tables.limits.rows()]:
+        is_tenant_owned = kind in ("queue", "key") and name.startswith(f"{tenant}.")
+        is_task = kind == "task" and name.startswith(task_prefix)
+        if is_tenant_owned or is_task or (kind, name) == ("tenant", tenant):
+            reset = SetLimit(
+                kind, name, value, 0, NO_RATE, 0, "", paused=False, breaker=0, probe_ms=0,
+                aging_ms=0, by_deadline=False, sticky_by="", budgets=(),
+            )  # fmt: skip
+            set_limit(state, reset, effects)
+            yield

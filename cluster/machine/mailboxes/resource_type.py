@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_16, LEVEL_19
+from cluster.machine.base.reducer_registry import tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Id, Ms
 from cluster.machine.command_results import Rejected
@@ -58,16 +59,7 @@ class SendMessage(Struct, array_like=True, frozen=True, gc=False, tag=240):
         )
 
 
-def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    table, tables = state.tables.mailboxes, state.tables
-    for mailbox in [mailbox for mailbox in table.by_job.values() if mailbox.tenant == tenant]:
-        # A job that still exists was moved out of the tenant's queues.
-        if mailbox.job_id not in tables.jobs:
-            table.drop(mailbox)
-        yield
-
-
-RESOURCE_TYPE = ResourceType(
+MAILBOX_TYPE = ResourceType(
     name="mailbox",
     level=LEVEL_12,
     later={
@@ -88,8 +80,6 @@ RESOURCE_TYPE = ResourceType(
     counts_as="mailboxes",
     tables=(Mailboxes,),
     commands=(SendMessage,),
-    reducers=("mailboxes.delivery", "mailboxes.handover"),
-    forget=_delete_tenant_rows,
     refusals={
         Rejected.MAILBOX_CLOSED: (
             "mailbox_closed",
@@ -109,3 +99,13 @@ RESOURCE_TYPE = ResourceType(
         Rejected.MAILBOXES_FULL: ("mailbox_full", "The cluster has no room for more messages."),
     },
 )
+
+
+@tenant_deletion(MAILBOX_TYPE)
+def _delete_mailbox_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    table, tables = state.tables.mailboxes, state.tables
+    for mailbox in [mailbox for mailbox in table.by_job.values() if mailbox.tenant == tenant]:
+        # A job that still exists was moved out of the tenant's queues.
+        if mailbox.job_id not in tables.jobs:
+            table.drop(mailbox)
+        yield

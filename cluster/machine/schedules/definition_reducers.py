@@ -43,6 +43,7 @@ from cluster.machine.schedules.launching import (
     legacy_plan,
     set_next_occurrence,
 )
+from cluster.machine.schedules.ledger import trim_ledger
 from cluster.machine.schedules.ledger_updates import record_gaps, stored_ledger
 from cluster.machine.schedules.overlap import offer_manual
 from cluster.machine.schedules.recent_history import record_event, record_missed
@@ -118,7 +119,7 @@ def _configure_ledger(
     ledger.keep = command.keep_runs if command else 0
     ledger.depends_on_past = command is not None and command.depends_on_past
     ledger.max_active_runs = command.max_active_runs if command else 0
-    state.tables.ledgers.trim(state, ledger)
+    trim_ledger(state, ledger)
     if was_ordered:
         run_to_end(start_queued_reruns(state, row.id, effects))
 

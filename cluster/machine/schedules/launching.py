@@ -16,7 +16,7 @@ from cluster.machine.jobs.create_cancel_expire import (
     extra_of,
 )
 from cluster.machine.jobs.keys.argument_keys import change_keys
-from cluster.machine.schedules.ledger import TRIGGERED, Interval, IntervalFacts, Ledger
+from cluster.machine.schedules.ledger import TRIGGERED, Interval, IntervalFacts, Ledger, trim_ledger
 from cluster.machine.schedules.ledger_updates import record_lineage, record_run, stored_ledger
 from cluster.machine.schedules.lineage import outdate_users
 from cluster.machine.schedules.recent_history import record_event
@@ -135,7 +135,7 @@ def _enter_run(state: State, ledger: Ledger, interval: Interval, workflow: Workf
         outdate_users(state, (ledger, interval))
     if workflow is not None and interval.kind != TRIGGERED:
         workflow.awaited_runs = tuple(_stopping_runs(state, workflow.schedule_id, ledger, interval))
-    state.tables.ledgers.trim(state, ledger)
+    trim_ledger(state, ledger)
 
 
 def _stopping_runs(state: State, schedule_id: str, ledger: Ledger, new: Interval) -> Iterator[int]:

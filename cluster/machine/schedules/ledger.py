@@ -598,7 +598,7 @@ class Ledgers:
 
     def __init__(self) -> None:
         self.by_id: dict[str, Ledger] = {}
-        self._usage = TenantUsage()
+        self.usage = TenantUsage()
         # By upstream schedule and its user: the earliest start and the latest end of an input,
         # relative to the nominal time of its user. It only narrows a search, so it never shrinks.
         self._reach: dict[str, dict[str, tuple[int, int]]] = {}
@@ -610,7 +610,7 @@ class Ledgers:
 
     def put(self, ledger: Ledger) -> None:
         self.by_id[ledger.schedule_id] = ledger
-        self._usage.add(prefix_owner(ledger.schedule_id), ledger.counted)
+        self.usage.add(prefix_owner(ledger.schedule_id), ledger.counted)
         for each in (*ledger.unsettled, *ledger.intervals):
             if each.extra is not None:
                 self.index_inputs(ledger, each)
@@ -621,7 +621,7 @@ class Ledgers:
 
     def drop(self, schedule_id: str) -> None:
         if (ledger := self.by_id.pop(schedule_id, None)) is not None:
-            self._usage.add(prefix_owner(schedule_id), -ledger.counted)
+            self.usage.add(prefix_owner(schedule_id), -ledger.counted)
             self.awaiting.reset(schedule_id)
             self.sending.reset(schedule_id)
             for upstream_id in [key for key, users in self._reach.items() if schedule_id in users]:
@@ -654,36 +654,6 @@ class Ledgers:
 
     def depends_on_past(self, schedule_id: str) -> bool:
         return schedule_id in self.by_id and self.by_id[schedule_id].depends_on_past
-
-    def capacity(self, state: State, ledger: Ledger) -> int:
-        """Return how many intervals the ledger may keep. It may keep as many unplanned runs."""
-        if not ledger.keep:
-            return min(max(DEFAULT_TOTAL // len(state.tables.schedules), DEFAULT_MIN), DEFAULT_MAX)
-        owner, added = prefix_owner(ledger.schedule_id), _size(ledger) - ledger.counted
-        if self._usage.has_room(state, owner, added, limit=INTERVALS_MAX, share=INTERVALS_SHARE):
-            return ledger.keep
-        share = max(INTERVALS_MAX // len(state.tables.run_index), SHARE_MIN)
-        return min(ledger.keep, max(share, len(ledger.intervals) - 2 * added))  # shrinks gradually
-
-    def trim(self, state: State, ledger: Ledger) -> None:
-        """Forget the oldest intervals beyond the capacity. Call this after a ledger has grown."""
-        capacity, intervals = self.capacity(state, ledger), ledger.intervals
-        while len(intervals) > capacity:
-            oldest = intervals.pop(0)
-            if intervals and intervals[0].timezone != oldest.timezone and state.level >= LEVEL_15:
-                _pass_zone_on(oldest, intervals[0])
-            if ledger.keep and state.level >= LEVEL_14 and _ran_or_was_due(state, ledger, oldest):
-                ledger.record_trimmed(oldest)
-            ledger.forgotten_ms = max(ledger.forgotten_ms, oldest.nominal_ms)
-            ledger.forget(oldest)
-        if ledger.unplanned:
-            for oldest in ledger.unplanned[:-capacity]:
-                ledger.forget(oldest)
-            ledger.unplanned = ledger.unplanned[-capacity:]
-        if ledger.keep or ledger.counted:
-            size = _size(ledger) if ledger.keep else 0
-            self._usage.add(prefix_owner(ledger.schedule_id), size - ledger.counted)
-            ledger.counted = size
 
     def records_in_parts(self) -> DictRecords:
         return DictRecords([self.by_id], lambda rows: chunks_by_weight(rows.values(), _bytes))
@@ -735,7 +705,7 @@ class Ledgers:
             for one, other in pairwise(sorted((*ledger.settled, *ledger.unsettled), key=by_time)):
                 assert one.nominal_ms <= other.begin_ms, f"{name}: trimmed intervals overlap"
         total = sum(ledger.counted for ledger in self.by_id.values())
-        assert total == self._usage.total, "wrong count of intervals"
+        assert total == self.usage.total, "wrong count of intervals"
 
 
 def _pass_zone_on(trimmed: Interval, later: Interval) -> None:
@@ -758,3 +728,38 @@ def _bytes(ledgers: Sequence[Ledger]) -> int:
     return ENCODED_BYTES * sum(
         _size(each) + len(each.unsettled) + len(each.settled) + len(each.uses) for each in ledgers
     )
+
+
+def ledger_capacity(state: State, ledger: Ledger) -> int:
+    """Return how many intervals the ledger may keep. It may keep as many unplanned runs."""
+    if not ledger.keep:
+        return min(max(DEFAULT_TOTAL // len(state.tables.schedules), DEFAULT_MIN), DEFAULT_MAX)
+    owner, added = prefix_owner(ledger.schedule_id), _size(ledger) - ledger.counted
+    if state.tables.ledgers.usage.has_room(
+        state, owner, added, limit=INTERVALS_MAX, share=INTERVALS_SHARE
+    ):
+        return ledger.keep
+    share = max(INTERVALS_MAX // len(state.tables.run_index), SHARE_MIN)
+    return min(ledger.keep, max(share, len(ledger.intervals) - 2 * added))  # shrinks gradually
+
+
+def trim_ledger(state: State, ledger: Ledger) -> None:
+    """Forget the oldest intervals beyond the capacity. Call this after a ledger has grown."""
+    capacity = ledger_capacity(state, ledger)
+    intervals = ledger.intervals
+    while len(intervals) > capacity:
+        oldest = intervals.pop(0)
+        if intervals and intervals[0].timezone != oldest.timezone and state.level >= LEVEL_15:
+            _pass_zone_on(oldest, intervals[0])
+        if ledger.keep and state.level >= LEVEL_14 and _ran_or_was_due(state, ledger, oldest):
+            ledger.record_trimmed(oldest)
+        ledger.forgotten_ms = max(ledger.forgotten_ms, oldest.nominal_ms)
+        ledger.forget(oldest)
+    if ledger.unplanned:
+        for oldest in ledger.unplanned[:-capacity]:
+            ledger.forget(oldest)
+        ledger.unplanned = ledger.unplanned[-capacity:]
+    if ledger.keep or ledger.counted:
+        size = _size(ledger) if ledger.keep else 0
+        state.tables.ledgers.usage.add(prefix_owner(ledger.schedule_id), size - ledger.counted)
+        ledger.counted = size

@@ -21,6 +21,7 @@ from cluster.machine.schedules.ledger import (
     Interval,
     Ledger,
     by_time,
+    trim_ledger,
 )
 from cluster.machine.schedules.lineage import (
     begin_afresh,
@@ -159,7 +160,7 @@ def record_missing(state: State, row: ScheduleRow, missing: Iterable[Interval]) 
             positions = ledger.overlapped_by(each)
             if positions.start == positions.stop:
                 ledger.intervals.insert(positions.start, each)
-        state.tables.ledgers.trim(state, ledger)
+        trim_ledger(state, ledger)
 
 
 def record_gaps(state: State, row: ScheduleRow, gaps: Iterable[Gap]) -> None:

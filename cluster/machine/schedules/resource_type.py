@@ -16,6 +16,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_15,
     LEVEL_19,
 )
+from cluster.machine.base.reducer_registry import audit_view
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.schedules.commands import (
@@ -54,25 +55,7 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 
-def _audit_view(state: State, command: Any) -> tuple[str, Any]:
-    schedule_id: str = command.schedule_id
-    row = state.tables.schedules.get(schedule_id)
-    if row is None:
-        return f"schedule {schedule_id}", None
-    return f"schedule {schedule_id}", {
-        "version": row.version,
-        "task": row.spec.name,
-        "queue": row.spec.queue,
-        "priority": row.spec.priority,
-        "payload_crc32": zlib.crc32(row.payload),  # Not every reader may see payloads.
-        "plan": to_builtins(row.plan),
-        "overlap": row.overlap,
-        "paused": row.paused,
-        "note": row.note,
-    }
-
-
-RESOURCE_TYPE = ResourceType(
+SCHEDULE_TYPE = ResourceType(
     name="schedule",
     level=BASE_LEVEL,
     later={
@@ -135,14 +118,6 @@ RESOURCE_TYPE = ResourceType(
         CancelBackfill: "cancel backfill",
         SkipIntervals: "skip dates",
     },
-    reducers=(
-        "schedules.start_and_stop_backfills",
-        "schedules.definition_reducers",
-        "schedules.fire_and_replan",
-        "schedules.following_runs",
-        "schedules.date_reducers",
-    ),
-    audit_view=_audit_view,
     of_tenants=("schedule",),
     refusals={
         Rejected.UNKNOWN_SCHEDULE: ("unknown_schedule", "no schedule has this id"),
@@ -168,3 +143,22 @@ RESOURCE_TYPE = ResourceType(
         Rejected.UNKNOWN_BACKFILL: ("unknown_backfill", "no backfill in progress has this number"),
     },
 )
+
+
+@audit_view(SCHEDULE_TYPE)
+def _describe_schedule(state: State, command: Any) -> tuple[str, Any]:
+    schedule_id: str = command.schedule_id
+    row = state.tables.schedules.get(schedule_id)
+    if row is None:
+        return f"schedule {schedule_id}", None
+    return f"schedule {schedule_id}", {
+        "version": row.version,
+        "task": row.spec.name,
+        "queue": row.spec.queue,
+        "priority": row.spec.priority,
+        "payload_crc32": zlib.crc32(row.payload),  # Not every reader may see payloads.
+        "plan": to_builtins(row.plan),
+        "overlap": row.overlap,
+        "paused": row.paused,
+        "note": row.note,
+    }

@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from cluster.machine.base.reducer_registry import KeyedTable
-from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import Tenancy, TenantUsage, prefix_owner
 
 if TYPE_CHECKING:
-    from cluster.machine.state import State
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 # When the cluster has RECORDS_MAX records, a schedule with more than an equal share stops growing,
@@ -93,7 +92,7 @@ class RunIndex(KeyedTable[str, ScheduleRuns]):
         at = bisect_left(records, nominal_ms, key=_nominal_ms)
         return records[at] if at < len(records) and records[at].nominal_ms == nominal_ms else None
 
-    def add(self, state: State, schedule_id: str, record: RunRecord) -> None:
+    def add(self, tenancy: Tenancy, schedule_id: str, record: RunRecord) -> None:
         """Record a new run, in place of an earlier run of the same occurrence."""
         row = self._rows[schedule_id]
         records = row.records
@@ -104,7 +103,7 @@ class RunIndex(KeyedTable[str, ScheduleRuns]):
             return
         records.insert(index, record)
         keep, owner = row.keep, prefix_owner(schedule_id)
-        if not self._usage.has_room(state, owner, 1, limit=RECORDS_MAX, share=RECORDS_SHARE):
+        if not self._usage.has_room(tenancy, owner, 1, limit=RECORDS_MAX, share=RECORDS_SHARE):
             keep = min(keep, max(RECORDS_MAX // len(self._rows), SHARE_MIN))
         # Removing two records at a time returns a schedule to its share gradually.
         excess = min(max(len(records) - keep, 0), 2)

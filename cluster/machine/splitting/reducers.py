@@ -5,7 +5,6 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from cluster.machine import cells
-from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.cell_split_table import (
@@ -26,7 +25,7 @@ from cluster.machine.state import State
 
 def ineligible_tenants(state: State, tenants: Iterable[str]) -> list[str]:
     """Return the tenants that do not exist or live in another cell."""
-    own_cell, known = cells.own_cell(state), tenant_names(state)
+    own_cell, known = cells.own_cell(state), state.tenant_names()
     return [each for each in tenants if each not in known or cells.cell_of(state, each) != own_cell]
 
 

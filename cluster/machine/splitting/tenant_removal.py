@@ -16,7 +16,6 @@ from itertools import chain
 from msgspec.structs import replace
 
 from cluster.machine.access.secrets import SecretBindings, Secrets
-from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.alerts.table import escalations, incident_responses
 from cluster.machine.applications.resource_type import forget_application
 from cluster.machine.applications.tables import ChosenGraphs
@@ -73,7 +72,7 @@ class TenantRemoval:
         return self._removes_tenant(prefix_owner(name))
 
     def _removes_setting(self, owner: str) -> bool:
-        is_tenant = owner in self._tenants or owner in tenant_names(self._state)
+        is_tenant = owner in self._tenants or owner in self._state.tenant_names()
         return is_tenant and self._removes_tenant(owner)
 
     def _removes_jobs(self, job_ids: Iterable[int]) -> bool:
@@ -276,7 +275,7 @@ class TenantRemoval:
 
     def tenants(self) -> Iterator[None]:
         tables = self._tables
-        names = {*self._tenants, *tenant_names(self._state)}
+        names = {*self._tenants, *self._state.tenant_names()}
         for tenant in sorted(filter(self._removes_setting, names)):
             tables.tenants.drop(tenant)
             tables.payload_keys.forget(tenant)

@@ -15,6 +15,7 @@ from cluster.machine.durable.loose_ends import TIMER_PREFIX as LOOSE_END
 from cluster.machine.durable.outlasting_jobs import check_loose_end
 from cluster.machine.durable.shared_locks import TIMER_PREFIX as SHARED_LOCK
 from cluster.machine.durable.table import PAST_EVENT_PREFIX as PAST_EVENT
+from cluster.machine.durable.table import is_resumed_for_clean_up
 from cluster.machine.durable.unconsumed_event_backlogs import BACKLOG_PREFIX as BACKLOG
 from cluster.machine.durable.wakeups import drop_expired_events
 from cluster.machine.effects import Effects
@@ -161,7 +162,7 @@ def _acts_on_cancellation(state: State, job: Job) -> bool:
     deadline, but first lets a running step that has an undo finish."""
     functions = state.tables.functions
     is_declared = functions.declarations.is_declared(job.id, job.attempt)
-    return state.level >= LEVEL_18 and is_declared and functions.cleans_up(job, state)
+    return state.level >= LEVEL_18 and is_declared and is_resumed_for_clean_up(state, job)
 
 
 class TimeLimit(NamedTuple):

@@ -77,7 +77,7 @@ def begin_undo(state: State, command: BeginUndo, effects: Effects) -> Result:
     entry = UndoEntry(
         undo_id, state.now_ms, command.action, command.by, command.tenant, covered=command.covered
     )
-    state.tables[UndoLog].open(state, entry)
+    state.tables[UndoLog].open(entry, state.level)
     state.timers.expire_key(f"{PREFIX}{undo_id}", state.now_ms + RETENTION_MS)
     return CreatedId(undo_id)
 

@@ -197,55 +197,24 @@ class UndoLog:
 
     # -- writing -----------------------------------------------------------------------------------
 
-    def open(self, state: State, entry: UndoEntry) -> None:
+    def open(self, entry: UndoEntry, level: int) -> None:
         """Add an entry. If there are too many, the tenant that has the most loses its oldest."""
         if len(self.entries) >= ENTRIES_MAX:
-            tenant = self._counts.largest() if state.level >= LEVEL_12 else None
+            tenant = self._counts.largest() if level >= LEVEL_12 else None
             self.drop(next(old.id for old in self.entries.values() if tenant in (None, old.tenant)))
         self.entries[entry.id] = entry
         self._counts.add(entry.tenant)
 
-    def record_live(
-        self, state: State, jobs: Sequence[Job], skipped: Sequence[Dependents] = ()
-    ) -> Yielding[None]:
-        """Record live jobs that are about to be cancelled. If they are about to be skipped instead,
-        `skipped` holds their dependency rows."""
-        letters = as_dead_letters(jobs, state.now_ms, SKIPPED if skipped else "")
-        yield from self.keep(state, "cancelled", letters, skipped)
-
-    def keep(
-        self,
-        state: State,
-        kind: UndoKind,
-        letters: Sequence[DeadJob],
-        waits: Sequence[Dependents] = (),
-    ) -> Yielding[None]:
-        """Record the before-images of these jobs in the current entry."""
-        old = [letter for letter in letters if letter.job.id < self.current_entry_id]
-        # see `restorable_pages`
-        new = [letter for letter in letters if letter.job.id > self.current_entry_id]
-        for count, batch in enumerate(
-            chain(_split_into_pages(state, old), _split_into_pages(state, new))
-        ):
-            if count:
-                yield
-            running_ids = tuple(
-                each.job.id for each in batch if each.job.state == lifecycle.RUNNING
-            )
-            before_image = before_image_of(state, batch, waits)
-            if not self._drop_if_too_large(state, before_image):
-                self.write(kind, before_image, running_ids)
-
-    def _drop_if_too_large(self, state: State, before_image: BeforeImage) -> bool:
+    def drop_if_too_large(self, before_image: BeforeImage, level: int) -> bool:
         """Return whether a before-image must be dropped because its cold values alone cannot fit
         into the undo log, and count its jobs as lost if so. Encoding it first would read gigabytes
         from disk when thousands of functions are cancelled or dead letters replayed."""
         entry = self.entries.get(self.current_entry_id)
-        if state.level < (LEVEL_12 if before_image.functions else LEVEL_13):
+        if level < (LEVEL_12 if before_image.functions else LEVEL_13):
             return False
         if entry is not None:
             size = sum([len(each.value) for row in before_image.functions for each in row.records])
-            if state.level >= LEVEL_13:
+            if level >= LEVEL_13:
                 letters = before_image.letters
                 extras = letters.jobs.extras
                 size += sum(map(len, letters.logs)) + sum(map(len, letters.jobs.payloads))
@@ -261,25 +230,6 @@ class UndoLog:
                 entry, jobs=entry.jobs + job_count, lost=entry.lost + job_count
             )
         return True
-
-    @staticmethod
-    def letters(state: State, job_ids: Iterable[int]) -> list[DeadJob]:
-        """Return the dead letters among these job ids."""
-        dead = state.tables.dead
-        return [dead[job_id] for job_id in dict.fromkeys(job_ids) if job_id in dead]
-
-    def before_replay(self, state: State, job_ids: Iterable[int]) -> BeforeImage | None:
-        letters = self.letters(state, job_ids)
-        return before_image_of(state, letters) if letters else None
-
-    def record_replayed(self, state: State, before_image: BeforeImage) -> None:
-        """Record the before-images of those dead letters that were actually replayed."""
-        rows = state.tables.jobs.rows_of(before_image.letters.jobs.ids)
-        if rows:
-            before_image = before_image.only({row.id for row in rows})
-            before_image.marks.update((row.id, job_checksum(row)) for row in rows)
-            if not self._drop_if_too_large(state, before_image):
-                self.write("replayed", before_image)
 
     def write(
         self, kind: UndoKind, before_image: BeforeImage, running_ids: tuple[int, ...] = ()
@@ -468,3 +418,55 @@ class UndoLog:
             sizes[self.entries[undo_id].tenant] += sum(page.size for page in pages.values())
         assert sizes == self._bytes, "the byte counts of the undo log are wrong"
         assert sizes.total() <= BYTES_MAX, "the undo log exceeds its size limit"
+
+
+def record_live(
+    state: State, jobs: Sequence[Job], skipped: Sequence[Dependents] = ()
+) -> Yielding[None]:
+    """Record live jobs that are about to be cancelled. If they are about to be skipped instead,
+    `skipped` holds their dependency rows."""
+    letters = as_dead_letters(jobs, state.now_ms, SKIPPED if skipped else "")
+    yield from record_letters(state, "cancelled", letters, skipped)
+
+
+def record_letters(
+    state: State,
+    kind: UndoKind,
+    letters: Sequence[DeadJob],
+    waits: Sequence[Dependents] = (),
+) -> Yielding[None]:
+    """Record the before-images of these jobs in the current entry."""
+    log = state.tables.undo_log
+    old = [letter for letter in letters if letter.job.id < log.current_entry_id]
+    # see `restorable_pages`
+    new = [letter for letter in letters if letter.job.id > log.current_entry_id]
+    for count, batch in enumerate(
+        chain(_split_into_pages(state, old), _split_into_pages(state, new))
+    ):
+        if count:
+            yield
+        running_ids = tuple(each.job.id for each in batch if each.job.state == lifecycle.RUNNING)
+        before_image = before_image_of(state, batch, waits)
+        if not log.drop_if_too_large(before_image, state.level):
+            log.write(kind, before_image, running_ids)
+
+
+def letters_among(state: State, job_ids: Iterable[int]) -> list[DeadJob]:
+    """Return the dead letters among these job ids."""
+    dead = state.tables.dead
+    return [dead[job_id] for job_id in dict.fromkeys(job_ids) if job_id in dead]
+
+
+def before_replay(state: State, job_ids: Iterable[int]) -> BeforeImage | None:
+    letters = letters_among(state, job_ids)
+    return before_image_of(state, letters) if letters else None
+
+
+def record_replayed(state: State, before_image: BeforeImage) -> None:
+    """Record the before-images of those dead letters that were actually replayed."""
+    rows = state.tables.jobs.rows_of(before_image.letters.jobs.ids)
+    if rows:
+        before_image = before_image.only({row.id for row in rows})
+        before_image.marks.update((row.id, job_checksum(row)) for row in rows)
+        if not state.tables.undo_log.drop_if_too_large(before_image, state.level):
+            state.tables.undo_log.write("replayed", before_image)

@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.schedule_timing_types import Ms
-from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.base.tenant_row_quotas import Tenancy, prefix_owner
 from cluster.machine.shared_value_types import WorkerSpec
 
 if TYPE_CHECKING:
@@ -54,15 +53,15 @@ class PastPools(KeyedTable[PoolKey, PastPool]):
         self._rows.pop(key, None)
         self._rows[key] = row
 
-    def make_room(self, state: State) -> None:
+    def make_room(self, tenancy: Tenancy) -> None:
         """Evict a pool if there are too many: the tenant that has the most loses the pool that left
         first. Each tenant keeps a few, however many tenants there are."""
         if len(self._rows) <= PAST_MAX:
             return
-        if state.level < LEVEL_12:
+        if tenancy.level < LEVEL_12:
             del self._rows[next(iter(self._rows))]
             return
-        tenants, pools_by_tenant = tenant_names(state), dict[str, list[PoolKey]]()
+        tenants, pools_by_tenant = tenancy.tenant_names(), dict[str, list[PoolKey]]()
         for key in self._rows:
             owner = prefix_owner(key[1][0]) if key[1] else ""
             pools_by_tenant.setdefault(owner if owner in tenants else "", []).append(key)

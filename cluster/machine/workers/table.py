@@ -22,7 +22,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_15,
     LEVEL_19,
 )
-from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.reducer_registry import audit_view, reduces, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_dict
@@ -428,20 +428,7 @@ def total_slots(state: State) -> int:
     return state.tables.workers.totals.slots
 
 
-def _audit_view(state: State, command: Any) -> tuple[str, Any]:
-    row = state.tables.workers.get(command.worker_id)
-    fields = None if row is None else {"name": row.spec.name, "draining": row.draining}
-    if row is not None and fields is not None and isinstance(command, ResizeWorker):
-        fields["slots"] = row.spec.slots
-    return f"worker w{command.worker_id}", fields
-
-
-def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    state.tables[PastPools].forget_tenant(tenant)
-    yield
-
-
-RESOURCE_TYPE = ResourceType(
+WORKER_TYPE = ResourceType(
     name="worker",
     level=BASE_LEVEL,
     later={
@@ -455,10 +442,22 @@ RESOURCE_TYPE = ResourceType(
     tables=(Workers, PastPools),
     commands=(RegisterWorker, UpdateWorker, ReclaimAttempts),
     audited={DrainWorker: "drain", ResizeWorker: "resize", RemoveWorker: "remove"},
-    reducers=("jobs.ending.worker_gone", "jobs.ending.reclaimed_attempts"),
-    forget=_forget_tenant,
-    audit_view=_audit_view,
     refusals={
         Rejected.UNKNOWN_WORKER: ("unknown_worker", "no worker has this id"),
     },
 )
+
+
+@audit_view(WORKER_TYPE)
+def _describe_worker(state: State, command: Any) -> tuple[str, Any]:
+    row = state.tables.workers.get(command.worker_id)
+    fields = None if row is None else {"name": row.spec.name, "draining": row.draining}
+    if row is not None and fields is not None and isinstance(command, ResizeWorker):
+        fields["slots"] = row.spec.slots
+    return f"worker w{command.worker_id}", fields
+
+
+@tenant_deletion(WORKER_TYPE)
+def _delete_worker_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    state.tables[PastPools].forget_tenant(tenant)
+    yield

@@ -8,6 +8,7 @@ have not begun. For the jobs that only wait, see `outlasting_jobs`.
 from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.durable.cleanup_on_cancel import has_clean_up
+from cluster.machine.durable.loose_ends import note_outlasting
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import fail_pending_job
@@ -78,7 +79,7 @@ def time_out_step(
         if not must_finish(state, job_id, plan):
             fail_pending_job(state, job, "deadline", TIMEOUT_REASON, effects)
         elif state.level >= LEVEL_19:
-            state.tables.loose_ends.outlast(state, job_id, flow.id)
+            note_outlasting(state, job_id, flow.id)
         elif _is_waiting(state, job):
             end_wait_if_late(state, job, effects)
 

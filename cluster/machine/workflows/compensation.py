@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, pop_values, push_values, take_last
 from cluster.machine.base.feature_levels import LEVEL_14
-from cluster.machine.durable.loose_ends import UNDOING
+from cluster.machine.durable.loose_ends import UNDOING, add_loose_end
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
@@ -84,7 +84,7 @@ def create_undo_jobs(
     undo = replace(undo, spec=with_workflow_tags(undo.spec, flow, plan))
     job_ids = create_callbacks(state, undo, outcomes, effects, flow.logical)
     exempt_undos(state, job_ids)
-    state.tables.loose_ends.add(state, job_ids[-1], UNDOING, flow.id, len(job_ids))
+    add_loose_end(state, job_ids[-1], UNDOING, flow.id, len(job_ids))
     return job_ids
 
 

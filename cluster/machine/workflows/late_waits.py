@@ -10,6 +10,7 @@ failure are skipped. The workflow still fails, unless that step had only lost a 
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_19
+from cluster.machine.durable.table import is_resumed_for_clean_up, note_cancelled_waits
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
@@ -22,13 +23,13 @@ from cluster.machine.workflows.which_failures_are_handled import TIMEOUT_REASON
 def end_wait_if_late(state: State, job: Job, effects: Effects) -> None:
     """Call this for a job that waits or begins to wait."""
     functions = state.tables.functions
-    if job.state != lifecycle.RUNNING or not functions.cleans_up(job, state):
+    if job.state != lifecycle.RUNNING or not is_resumed_for_clean_up(state, job):
         impose_missed_deadline(state, job)
     elif _missed_deadline_ms(state, job):
         # For a deadline, the function would wait until its worker stops it. But its worker was not
         # given this deadline.
         row = functions.by_job[job.id]
-        functions.note_cancelled_waits(job.id, state)
+        note_cancelled_waits(state, job.id)
         record = row.new_cancellation(TIMEOUT_REASON, state.now_ms, job.attempt)
         functions.add(row, replace(record, event="timeout"))
         effects.functions_woken.append((job.worker_id, job.id, job.attempt))

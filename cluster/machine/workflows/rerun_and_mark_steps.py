@@ -24,7 +24,11 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.durable.cleanup_on_cancel import has_clean_up
-from cluster.machine.durable.repair_decisions import ClearedSteps, WorkflowDecision
+from cluster.machine.durable.repair_decisions import (
+    ClearedSteps,
+    WorkflowDecision,
+    is_current_for_workflows,
+)
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
@@ -255,7 +259,7 @@ def _have_room(state: State, flows: Collection[Workflow]) -> bool:
 def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Yielding[Result]:
     table = state.tables.workflows
     decision = command.decision or WorkflowDecision()
-    if not decision.is_current(state):
+    if not is_current_for_workflows(state, decision):
         return Rejected.STALE_VERSION
     work: list[tuple[Workflow, list[int]]] = []
     changes: dict[int, GraphChange | None] = {}

@@ -15,6 +15,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_18,
     LEVEL_19,
 )
+from cluster.machine.base.reducer_registry import audit_view, tenant_deletion
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import Rejected
@@ -43,19 +44,6 @@ if TYPE_CHECKING:
 AUDITED_IDS_MAX = 31
 
 
-def _audit_view(state: State, command: Any) -> tuple[str, Any]:
-    if isinstance(command, RerunSteps):
-        return _audit_rerun(state, command)
-    row = state.tables.workflows.by_id.get(command.workflow_id)
-    fields = None if row is None else {"name": row.name, "status": lifecycle.STATUS[row.state]}
-    if row is not None and fields is not None and isinstance(command, MarkStep):
-        for plan, step in zip(row.plans, row.steps, strict=True):
-            if plan.id == command.step:
-                status = "waiting" if step.state == WAITING else lifecycle.STATUS[step.state]
-                fields |= {"step": plan.id, "step_status": status}
-    return f"workflow {command.workflow_id}", fields
-
-
 def _audit_rerun(state: State, command: RerunSteps) -> tuple[str, Any]:
     ids, by_id = command.workflow_ids, state.tables.workflows.by_id
     statuses = Counter(lifecycle.STATUS[by_id[i].state] for i in ids if i in by_id)
@@ -69,15 +57,7 @@ def _audit_rerun(state: State, command: RerunSteps) -> tuple[str, Any]:
     return f"workflow {', '.join(map(str, ids[:AUDITED_IDS_MAX]))}{more}", fields
 
 
-def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Delete a tenant's finished workflows. It has no running ones by now."""
-    table = state.tables.workflows
-    for flow in table.ended_in(f"{tenant}.") if state.level >= LEVEL_7 else ():
-        table.forget(flow)
-        yield
-
-
-RESOURCE_TYPE = ResourceType(
+WORKFLOW_TYPE = ResourceType(
     name="workflow",
     level=LEVEL_6,
     later={
@@ -126,12 +106,6 @@ RESOURCE_TYPE = ResourceType(
         RerunWithGraph: "rerun with another graph",
         MarkStep: "mark step",
     },
-    reducers=(
-        "workflows.submit_pause_cancel_retry",
-        "workflows.rerun_and_mark_steps",
-    ),
-    audit_view=_audit_view,
-    forget=_forget_tenant,
     refusals={
         Rejected.CONFLICT: (
             "conflict",
@@ -148,3 +122,26 @@ RESOURCE_TYPE = ResourceType(
         ),
     },
 )
+
+
+@audit_view(WORKFLOW_TYPE)
+def _describe_workflow(state: State, command: Any) -> tuple[str, Any]:
+    if isinstance(command, RerunSteps):
+        return _audit_rerun(state, command)
+    row = state.tables.workflows.by_id.get(command.workflow_id)
+    fields = None if row is None else {"name": row.name, "status": lifecycle.STATUS[row.state]}
+    if row is not None and fields is not None and isinstance(command, MarkStep):
+        for plan, step in zip(row.plans, row.steps, strict=True):
+            if plan.id == command.step:
+                status = "waiting" if step.state == WAITING else lifecycle.STATUS[step.state]
+                fields |= {"step": plan.id, "step_status": status}
+    return f"workflow {command.workflow_id}", fields
+
+
+@tenant_deletion(WORKFLOW_TYPE)
+def _delete_workflow_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    """Delete a tenant's finished workflows. It has no running ones by now."""
+    table = state.tables.workflows
+    for flow in table.ended_in(f"{tenant}.") if state.level >= LEVEL_7 else ():
+        table.forget(flow)
+        yield

@@ -7,7 +7,13 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result, Submitted
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
-from cluster.machine.durable.repair_decisions import Decision, RetriedSteps, WorkflowDecision
+from cluster.machine.durable.loose_ends import note_outlasting
+from cluster.machine.durable.repair_decisions import (
+    Decision,
+    RetriedSteps,
+    WorkflowDecision,
+    is_current_for_workflows,
+)
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
@@ -127,7 +133,7 @@ def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> 
         if count % CANCELS_PER_YIELD == 0:
             yield
         if must_finish(state, job_id, plan):
-            state.tables.loose_ends.outlast(state, job_id, flow.id)
+            note_outlasting(state, job_id, flow.id)
             continue
         job = state.mutable_job(job_id)
         if job is not None and not begin_clean_up(state, job, flow.cancelled, effects):
@@ -151,7 +157,7 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> Yi
     if refusal := workflow_retry_refusal(state, flow, command):
         return refusal
     decision = command.decision or WorkflowDecision()
-    if not decision.is_current(state):
+    if not is_current_for_workflows(state, decision):
         return Rejected.STALE_VERSION
     failed = steps_to_retry(state, flow)
     if (

@@ -22,7 +22,7 @@ from cluster.machine.base.snapshot_record_splitting import (
     chunks_by_weight,
     encoded_rows,
 )
-from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import Tenancy, TenantUsage, prefix_owner
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, WatcherIndex
 from cluster.machine.workflows.commands import StepPlan
@@ -33,7 +33,6 @@ from quorate.wire.schedule_logical_time import LogicalTime
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
-    from cluster.machine.state import State
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 WORKFLOWS = "workflows"
@@ -371,14 +370,16 @@ class WorkflowTable:
     def __len__(self) -> int:
         return len(self.by_id)
 
-    def has_room(self, state: State, plans: Sequence[StepPlan]) -> bool:
+    def has_room(self, tenancy: Tenancy, plans: Sequence[StepPlan]) -> bool:
         """Return whether a new workflow with these steps may begin."""
         limit, share = WORKFLOWS_MAX, WORKFLOWS_SHARE
-        return self.usage.has_room(state, _owner_of(plans), 1, limit=limit, share=share)
+        return self.usage.has_room(tenancy, _owner_of(plans), 1, limit=limit, share=share)
 
-    def may_reopen(self, state: State, owner: str, count: int) -> bool:
+    def may_reopen(self, tenancy: Tenancy, owner: str, count: int) -> bool:
         """Return whether this many finished workflows of the owner may run again."""
-        return self.usage.has_room(state, owner, count, limit=WORKFLOWS_MAX, share=WORKFLOWS_SHARE)
+        return self.usage.has_room(
+            tenancy, owner, count, limit=WORKFLOWS_MAX, share=WORKFLOWS_SHARE
+        )
 
     def awaits_old_attempts(self, row: Workflow) -> bool:
         """Return whether cancelled attempts still run that could overwrite a new job's work."""

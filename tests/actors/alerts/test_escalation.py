@@ -28,6 +28,7 @@ from cluster.machine.alerts.table import (
     escalations,
     incident_responses,
 )
+from cluster.machine.base.reducer_registry import TENANT_DELETIONS
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.effects import new_effects
@@ -137,8 +138,7 @@ async def test_side_rows_are_deleted_with_their_alert_incident_or_tenant(
     site = Site()
     await site.after(0)
     assert site.tell(SetChannel("red.pager")) == [Rejected.IN_USE]
-    assert table.RESOURCE_TYPE.forget is not None
-    for _ in table.RESOURCE_TYPE.forget(site.state, "red", new_effects()):
+    for _ in TENANT_DELETIONS["alert"](site.state, "red", new_effects()):
         pass
     assert len(escalations(site.state)) == 0
     site.tell(SetEscalatingAlert("full", ALERT, 1, ("ops",)), SetAlert("full", ALERT))

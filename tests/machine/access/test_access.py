@@ -11,7 +11,7 @@ from cluster.machine.access import api_keys, tenant_records
 from cluster.machine.access.api_keys import EXPIRED_KEY_RETENTION_MS, Key, Role
 from cluster.machine.access.payload_encryption_keys import SetPayloadKey
 from cluster.machine.access.secrets import SetSecret
-from cluster.machine.access.tenant_records import TenantRecord, tenant_names
+from cluster.machine.access.tenant_records import TenantRecord
 from cluster.machine.access.tenants import CopyTenants, DropTenant, SetQuotas, Tenant
 from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
 from cluster.machine.access.views import has_tenants, is_tenant
@@ -203,10 +203,10 @@ def test_a_tenant_exists_until_it_is_deleted() -> None:
     tell(state, key_of("red"), api_keys.RevokeKey("red"), SetPayloadKey("blue", b"box"))
     tell(state, SetQuotas(Tenant("acme", 5)), SetQuotas(Tenant("acme")))
     tell(state, SetQuotas(Tenant("default", submissions_max=5)), SetPayloadKey("default", b"box"))
-    assert tenant_names(state) == {"red", "blue", "acme"}
-    assert tenant_names(snapshot.load([dump(state)])) == {"red", "blue", "acme"}
+    assert state.tenant_names() == {"red", "blue", "acme"}
+    assert snapshot.load([dump(state)]).tenant_names() == {"red", "blue", "acme"}
     tell(state, *map(DropTenant, ("red", "blue", "acme")))
-    assert not tenant_names(state)
+    assert not state.tenant_names()
     assert not state.tables.tenant_records
 
 
@@ -227,7 +227,7 @@ def test_the_upgrade_creates_the_records_of_existing_tenants() -> None:
     assert not state.tables.tenant_records
     tell(state, c.RaiseLevel(LEVEL_14), api_keys.RevokeKey("red"))
     records = {row.name: row for row in state.tables.tenant_records.rows()}
-    assert tenant_names(state) == records.keys() == {"red", "acme", "zeta", "blue", "green"}
+    assert state.tenant_names() == records.keys() == {"red", "acme", "zeta", "blue", "green"}
     assert (records["acme"].jobs_max, records["zeta"].weight) == (5, 2)
     assert (records["blue"].is_encrypted, records["blue"].box) == (True, b"box")
 

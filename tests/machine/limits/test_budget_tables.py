@@ -177,7 +177,7 @@ def test_a_full_table_holds_new_values_back_and_forgets_none(
 ) -> None:
     monkeypatch.setattr(budget_tables, "SPENDING_MAX", 2)
     monkeypatch.setattr(budget_tables, "SPENDING_SHARE", 1)
-    monkeypatch.setattr("cluster.machine.base.tenant_row_quotas.tenant_names", lambda _: {"red"})
+    monkeypatch.setattr("cluster.machine.state.State.tenant_names", lambda _: {"red"})
     scene = Scene()
     for name in ("customer", "red.customer"):
         scene.tell(c.SetLimit("key", name, budgets=(Budget(50, "h", fails=True),)))

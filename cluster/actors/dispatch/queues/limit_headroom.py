@@ -11,7 +11,6 @@ from typing import cast
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import QueueOrdering
 from cluster.actors.dispatch.queues.token_waits import TokenWaits
-from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.jobs.assignment_limit_checks import (
     Exemptions,
@@ -323,7 +322,7 @@ class Headroom:
         if keys.cache_token is self._keys_mark:
             return False
         before, self._keys_mark = self.tenants, keys.cache_token
-        self.tenants = frozenset(tenant_names(self._state()))
+        self.tenants = frozenset(self._state().tenant_names())
         return self.tenants != before
 
     def tenant_of(self, queue: str) -> str:

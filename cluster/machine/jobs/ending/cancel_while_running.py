@@ -11,6 +11,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import DeadJob
 from cluster.machine.jobs.ending.side_data_for_history import with_side_data
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
+from cluster.machine.jobs.finishing import end_functions, release_worker
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
 from cluster.machine.jobs.per_job_cost_totals import (
     charge_failed_attempt,
@@ -46,7 +47,7 @@ def cancel_running(state: State, job: Job, reason: str, effects: Effects) -> Non
     if tables.checkpoints.states:
         tables.checkpoints.drop(job.id)
     if tables.functions.by_job:
-        state.end_functions([job], effects)
+        end_functions(state, [job], effects)
     tables.jobs.remove(job.id)
     job.state = lifecycle.CANCELLED
     letter = DeadJob(job, state.now_ms, "cancelled", reason)
@@ -92,7 +93,7 @@ def _release_resources(state: State, row: Stopping) -> None:
     tables, job = state.tables, row.letter.job
     release_schedule_run(state, job.id)
     tables.stopping.drop(row)
-    state.release_worker(job)
+    release_worker(state, job)
     tables.count(job, lifecycle.RUNNING, -1)
     tables.job_keys.drop(job.id)
     tables.job_keys.freed.append(LimitSubject("queue", job.spec_row.spec.queue))

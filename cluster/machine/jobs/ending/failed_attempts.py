@@ -28,6 +28,7 @@ from cluster.machine.durable.step_journal import (
     TIME_MARK,
 )
 from cluster.machine.durable.steps_kept_on_retry import has_begun, is_lasting, may_owe_undos
+from cluster.machine.durable.table import is_resumed_for_clean_up, note_cancelled_waits
 from cluster.machine.effects import Effects, Finished, note_returning
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_10
 from cluster.machine.jobs import lifecycle
@@ -38,6 +39,7 @@ from cluster.machine.jobs.ending.retry_limit import (
     retry_limit,
     tasks_without_retries,
 )
+from cluster.machine.jobs.finishing import finish_as_dead_letter, finish_job, release_worker
 from cluster.machine.jobs.keys.limit_key_table import pin_release
 from cluster.machine.jobs.lock_retention import Retention, retain_locks
 from cluster.machine.jobs.per_job_cost_totals import (
@@ -174,7 +176,7 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
         _end_without_failure(state, job, run_at_ms, effects, latest_ms=state.now_ms)
         return
     record_retry_limit(state, job, tasks_without_retries(state, job.worker_id))
-    state.release_worker(job)
+    release_worker(state, job)
     if extra.stop_by_ms:
         _cancel_stopping_job(state, job, failure.error_message, failure.log, effects)
         return
@@ -206,7 +208,7 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
         finished = Finished(
             job, state.now_ms, None, failure.error_type, failure.error_message, failure.log
         )
-        state.dead_letter(job, finished, effects)
+        finish_as_dead_letter(state, job, finished, effects)
         return
     state.totals.retries += 1
     effects.jobs_retrying += 1
@@ -258,9 +260,14 @@ def clean_up_before(state: State, job: Job, error_type: str, message: str) -> bo
     the function and return True. The caller then lets the job run, and it fails afterwards."""
     table = state.tables.functions
     row = table.find(job.id) if state.level >= LEVEL_14 else None
-    if row is None or not row.records or row.cancellation() or not table.cleans_up(job, state):
+    if (
+        row is None
+        or not row.records
+        or row.cancellation()
+        or not is_resumed_for_clean_up(state, job)
+    ):
         return False
-    table.note_cancelled_waits(job.id, state)
+    note_cancelled_waits(state, job.id)
     record = row.new_cancellation(message, state.now_ms, job.attempt)
     table.add(row, msgspec.structs.replace(record, event=error_type))
     return True
@@ -279,10 +286,15 @@ def clean_up_after_deadline(state: State, job: Job) -> bool:
     deadline and return True. The caller then lets the job run."""
     table, extra = state.tables.functions, job.extra
     row = table.find(job.id)
-    if row is None or extra is None or not extra.deadline_ms or not table.cleans_up(job, state):
+    if (
+        row is None
+        or extra is None
+        or not extra.deadline_ms
+        or not is_resumed_for_clean_up(state, job)
+    ):
         return False
     if row.cancellation() is None:
-        table.note_cancelled_waits(job.id, state)
+        note_cancelled_waits(state, job.id)
         record = row.new_cancellation(DEADLINE_TEXT, state.now_ms, job.attempt)
         timeout_ms = max(extra.deadline_ms - job.created_ms, 1)
         table.add(row, msgspec.structs.replace(record, event_number=timeout_ms))
@@ -299,8 +311,8 @@ def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effe
     if record is not None and record.event:
         if record is row.records[-1]:  # No clean-up step has run, so a retry can continue.
             state.tables.functions.put_records(row, row.records[:-1])
-        state.dead_letter(
-            job, Finished(job, state.now_ms, None, record.event, reason, log), effects
+        finish_as_dead_letter(
+            state, job, Finished(job, state.now_ms, None, record.event, reason, log), effects
         )
         return
     if record is None or not record.event_number:
@@ -311,7 +323,9 @@ def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effe
         # No clean-up step has run, so a retry can continue the function.
         state.tables.functions.put_records(row, row.records[:-1])
         text = DEADLINE_TEXT
-    state.dead_letter(job, Finished(job, state.now_ms, None, "deadline", text, log), effects)
+    finish_as_dead_letter(
+        state, job, Finished(job, state.now_ms, None, "deadline", text, log), effects
+    )
 
 
 def _had_last_timeout(job: Job) -> bool:
@@ -495,7 +509,7 @@ def _cancel_stopping_job(state: State, job: Job, message: str, log: str, effects
     )
     text = message or default_message
     finished = Finished(job, state.now_ms, None, "cancelled", text, log)
-    state.finish(job, CANCEL[job.state], finished, effects)
+    finish_job(state, job, CANCEL[job.state], finished, effects)
 
 
 def record_attempt(
@@ -579,14 +593,14 @@ def _end_without_failure(
     """End an attempt without a failure and requeue the job, unless it was asked to stop or is past
     its deadline. The deadline is compared with `latest_ms`, or else with `run_at_ms`."""
     state.tables.job_keys.freed.append(LimitSubject("queue", job.spec_row.spec.queue))
-    state.release_worker(job)
+    release_worker(state, job)
     if is_stopping(job):
         _cancel_stopping_job(state, job, "", "", effects)
         return
     if _is_past_deadline(job, latest_ms or run_at_ms):
         if not clean_up_after_deadline(state, job):
-            state.dead_letter(
-                job, Finished(job, state.now_ms, None, "deadline", DEADLINE_TEXT), effects
+            finish_as_dead_letter(
+                state, job, Finished(job, state.now_ms, None, "deadline", DEADLINE_TEXT), effects
             )
             return
         run_at_ms = state.now_ms

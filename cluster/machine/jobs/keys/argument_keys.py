@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec import DecodeError, Struct, json
 from msgspec.structs import astuple
 
-from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_18
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.jobs.keys.limit_key_table import (
@@ -158,7 +157,7 @@ def readable_keys(state: State, spec: JobSpec) -> list[ArgumentKey]:
     if state.level < LEVEL_15 or not declarations(state).by_name:
         return []
     owner = prefix_owner(spec.queue)
-    tenant = owner if owner and owner in tenant_names(state) else ""
+    tenant = owner if owner and owner in state.tenant_names() else ""
     queue = spec.queue.removeprefix(f"{tenant}.") if tenant else spec.queue
     for declarer, served in (tenant, queue), (tenant, ANY_QUEUE), ("", ANY_QUEUE):
         row = declarations(state).find(row_name(declarer, spec.name))

@@ -32,6 +32,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     root_cause,
     split_outcome,
 )
+from cluster.machine.jobs.finishing import finish_job
 from cluster.machine.jobs.keys.argument_keys import add_argument_keys
 from cluster.machine.jobs.keys.in_order_and_debounce import is_debounced_whole
 from cluster.machine.jobs.keys.superseded_work import superseded_work
@@ -69,6 +70,7 @@ from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
 from cluster.machine.time.correct_one_timestamp import mark_as_computed
 from cluster.machine.time.replicated_timers import DUE, EXPIRE
+from cluster.machine.undo.log import record_live
 from quorate.wire.parsing.value_types import types_of_follow_up
 from quorate.wire.public_ids import cipher_of
 from quorate.wire.schedule_logical_time import LogicalTime
@@ -311,14 +313,14 @@ def _waits_for_stopping(state: State, job: Job, key: str, row: Dependents) -> bo
 def skip_dependents(state: State, row: Dependents, reason: str, effects: Effects) -> None:
     undo_log, waiting = state.tables.undo_log, _take_waiting_jobs(state, row)
     if undo_log.current_entry_id:
-        run_to_end(undo_log.record_live(state, jobs := [*waiting], [row]))
+        run_to_end(record_live(state, jobs := [*waiting], [row]))
         waiting = iter(jobs)
     for job in waiting:
         effects.jobs_withdrawn.append(job)
         state.totals.skipped += 1
         next_state = SKIP[job.state]
         finished = Finished(job, state.now_ms, None, "dependency", reason)
-        state.finish(job, next_state, finished, effects)
+        finish_job(state, job, next_state, finished, effects)
 
 
 def create_follow_ups(

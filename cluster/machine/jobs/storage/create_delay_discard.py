@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.finishing import release_worker
 from cluster.machine.jobs.storage import blocks, slices
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job, JobExtra
@@ -172,7 +173,7 @@ def release(state: State, job: Job, counted_as: int) -> None:
     """Release the worker, timers and counters of a discarded job that is not in the table."""
     tables = state.tables
     if counted_as == lifecycle.RUNNING:
-        state.release_worker(job)
+        release_worker(state, job)
     state.timers.release(job)
     if job.extra is not None:
         state.timers.release_extra(job.extra)

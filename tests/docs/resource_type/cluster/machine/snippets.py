@@ -41,4 +41,4 @@ def snippets(state: State) -> Snippets:
     return state.tables[Snippets]
 
 
-RESOURCE_TYPE = named_resource_type("snippet", LEVEL_19, Snippets, PutSnippet, DeleteSnippet)
+SNIPPET_TYPE = named_resource_type("snippet", LEVEL_19, Snippets, PutSnippet, DeleteSnippet)
