@@ -31,8 +31,8 @@ from cluster.history.chunks import chunk_codec
 from cluster.history.hourly_and_daily_totals import CHUNKS_PER_WRITE, DAY_MS
 from cluster.history.schema import transaction
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workers.attempt_cost import price_of, to_micros
+from cluster.machine.stored.jobs.attempt_cost import price_of, to_micros
+from cluster.machine.stored.jobs.rows import JobSpec
 
 TENANTS = ("red", "blue", "green")
 FAILED = 0.07

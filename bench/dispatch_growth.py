@@ -13,10 +13,11 @@ from bench.micro.leader import Leader
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.machine import views
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants, meets_requirements
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import AMOUNT_SCALE, Wants, meets_requirements
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 RELEASE = Wants(requires=((RELEASE_LABEL, "v2"),))

@@ -21,10 +21,11 @@ from bench.micro import replay
 from bench.micro.leader import Leader
 from bench.placement import FAR_MS, Host
 from cluster.machine.commands import FireSchedule, JobGroup, PutSchedule, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import JobSpec, KeySet
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 ROUNDS = 15
 AT_ONCE = 50  # Schedules per log entry.

@@ -2,16 +2,18 @@
 
 from collections.abc import Callable
 
-from cluster.machine.access.tenants import SetQuotas, Tenant
-from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.commands import Command, JobGroup, PutSchedule, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.locks import AcquireLock
-from cluster.machine.published_event_table import SendEvent
-from cluster.machine.queue_and_task_controls import SetControl
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
+from cluster.machine.stored.alerts.commands import SetAlert
+from cluster.machine.stored.alerts.rows import Alert
+from cluster.machine.stored.hooks.commands import SendEvent
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import AMOUNT_SCALE, Wants
+from cluster.machine.stored.jobs.rows import JobSpec, KeySet
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.locks.commands import AcquireLock
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.tenants.commands import SetQuotas
+from cluster.machine.stored.tenants.rows import Tenant
 from quorate.node import Node
 
 MANY = 100_000  # Objects of each kind that has no lower limit. Each job has its own tag.

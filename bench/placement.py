@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.node import Node
 
 HOSTS = 1_000

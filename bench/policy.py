@@ -19,8 +19,9 @@ from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.limits.table import PROBE_MS, SetLimit
+from cluster.machine.stored.jobs.commands import KeyColumns
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.limits.rows import PROBE_MS
 from quorate.testing.simulation.node_clock import SimClock
 
 KEY = "customer"

@@ -25,7 +25,7 @@ from cluster.consensus.snapshots.forked_child import ForkedChild
 from cluster.consensus.snapshots.store import SnapshotStore
 from cluster.machine.commands import Batch, JobGroup, SubmitJobs, encode_batch
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.main import GC_THRESHOLDS
 from cluster.raft_state import RaftState
 

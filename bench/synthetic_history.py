@@ -22,8 +22,8 @@ from cluster.history.chunks.inserts import ChunkInserter
 from cluster.history.job_rows_to_records import spec_bytes
 from cluster.history.schema import transaction
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workers.attempt_cost import Spent, WorkerPrice
+from cluster.machine.stored.jobs.attempt_cost import Spent, WorkerPrice
+from cluster.machine.stored.jobs.rows import JobSpec
 
 ROWS = 1_024  # Jobs per chunk, as after the history's maintenance.
 SPAN_MS = 30 * hourly_and_daily_totals.DAY_MS

@@ -23,8 +23,9 @@ from cluster.clock import Clock, SystemClock
 from cluster.consensus import ConsensusConfig
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.limits.table import SetLimit, rate_of
+from cluster.machine.stored.jobs.commands import KeyColumns
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.limits.tables.limits import rate_of
 from cluster.raft_state import RaftState
 from quorate.testing.node_without_raft import SingleNodeConsensus
 from quorate.wire.frames import encode

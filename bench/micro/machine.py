@@ -8,9 +8,10 @@ from bench.micro.replay import NOW_MS, SPEC, book, entry, state_after
 from bench.micro.timing import Step, Work
 from cluster.machine import snapshot
 from cluster.machine.commands import Batch, CancelJobs, FireSchedule, PutSchedule, RaiseLevel
-from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Declare, Record, Save
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.state import State
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Declare, Save
+from cluster.machine.stored.durable.rows import COMPLETED, Record
 
 HOUR_MS = 3_600_000
 SCHEDULES = 100

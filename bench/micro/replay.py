@@ -13,8 +13,9 @@ from cluster.machine.commands import (
     SubmitJobs,
 )
 from cluster.machine.effects import Effects
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 BATCH = 1_000
 NOW_MS = 1_700_000_000_000

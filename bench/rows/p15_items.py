@@ -14,9 +14,11 @@ from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, SubmitWorkflow
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan
 
 ITEMS = 100_000  # The maximum for one step.
 PAYLOAD_BYTES = 40  # The largest size at which all items fit into one step's output.

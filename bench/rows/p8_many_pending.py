@@ -15,7 +15,7 @@ from bench.harness import Result, Scale
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import views
 from cluster.machine.apply import apply
-from cluster.machine.command_results import Settled, Submitted
+from cluster.machine.base.command_results import Settled, Submitted
 from cluster.machine.commands import (
     AssignJobs,
     Batch,
@@ -28,8 +28,9 @@ from cluster.machine.commands import (
     decode_batch,
     encode_batch,
 )
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.machine.views import JobFilter
 
 SMALL = 10_000

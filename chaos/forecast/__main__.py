@@ -22,7 +22,7 @@ from cluster.actors.workers import failure_detector
 from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, compute_forecast
 from cluster.insight.forecast.results_and_slot_search import ForecastResult
 from cluster.insight.forecast.worker_pools import RequestedSize
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 from cluster.services.schedules import task_defaults_sync
 from quorate.testing.simulation.cluster import Cluster
 

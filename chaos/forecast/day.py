@@ -19,9 +19,11 @@ from cluster.insight.forecast.child_job_discovery import live_runs
 from cluster.insight.forecast.forked_forecast_runner import HistoryInput, read_history_input
 from cluster.machine.commands import Command, JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan
 from quorate.testing.simulation.cluster import Cluster
 from quorate.testing.simulation.replicated_log import SimRaftGroup
 

@@ -5,9 +5,10 @@ from typing import ClassVar
 
 import msgspec
 
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan
 
 from .day import Day
 

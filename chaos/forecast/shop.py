@@ -4,8 +4,9 @@ rate-limited partner, and a nightly workflow that runs after most workers have l
 
 from typing import ClassVar
 
-from cluster.machine.limits.table import SetLimit, rate_of
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.limits.tables.limits import rate_of
 
 from .day import Day, workflow
 

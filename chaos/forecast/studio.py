@@ -4,9 +4,9 @@ limit, and more jobs arrive for partners while earlier ones still wait."""
 from typing import ClassVar
 
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.commands import KeyColumns
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.commands import SetLimit
 
 from .day import Day, Worker, workflow
 

@@ -16,8 +16,9 @@ from chaos.sim.client import RETRY, SimClient
 from chaos.sim.worker import MAX_RUN_S, MIN_RUN_S, Key, SimWorker
 from cluster.machine.commands import JobGroup
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate import Batch, Scheduler
 from quorate.clients.current_job import CURRENT
 from quorate.executors import Executor

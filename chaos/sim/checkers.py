@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator
 from chaos.ready_rows import ready_rows
 from cluster.machine import invariants
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import QueueEntry
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.tables import Job
 lazy from chaos.sim.snapshot_storage import SimNode
 lazy from chaos.sim.worker import SimWorker

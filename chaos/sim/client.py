@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
-from cluster.machine.command_results import PerJobCodes, Result, Submitted
+from cluster.machine.base.command_results import PerJobCodes, Result, Submitted
 from cluster.machine.commands import (
     CancelJobs,
     Command,
@@ -17,7 +17,7 @@ from cluster.machine.commands import (
     RetryJobs,
     SubmitJobs,
 )
-from cluster.machine.shared_value_types import JobSpec, RetrySpec
+from cluster.machine.stored.jobs.rows import JobSpec, RetrySpec
 lazy from chaos.sim.snapshot_storage import SimNode
 lazy from chaos.sim.world import World
 

@@ -29,17 +29,16 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import assignment_limit_checks
-from cluster.machine.jobs.storage import (
+from cluster.machine.reducers.jobs.storage import (
     attempt_start,
-    blocks,
     bulk_fast_paths,
     create_delay_discard,
-    slices,
 )
-from cluster.machine.jobs.storage.snapshot_columns import job_columns
-from cluster.machine.jobs.storage.table import single_jobs
+from cluster.machine.reducers.limits import assignment_checks
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.storage import blocks, slices
+from cluster.machine.stored.jobs.storage.snapshot_columns import job_columns
+from cluster.machine.stored.jobs.storage.table import single_jobs
 from cluster.raft_state import RaftState
 lazy from chaos.sim.snapshot_storage import SimNode
 lazy from chaos.sim.world import World
@@ -53,7 +52,7 @@ PATHS: dict[str, dict[str, Probe]] = {
         "slices": (blocks.Block, "start_together", bool),
     },
     "bulk operations": {
-        "share limit checks": (assignment_limit_checks._Admission, "_share", lambda _: True),
+        "share limit checks": (assignment_checks._Admission, "_share", lambda _: True),
         "complete slices": (bulk_fast_paths, "_complete_slices", bool),
         "complete rows": (bulk_fast_paths, "_complete_rows", bool),
         "cancel blocks": (bulk_fast_paths.cancel, "attempt", bool),

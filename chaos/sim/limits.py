@@ -13,21 +13,22 @@ from msgspec.structs import replace
 from chaos.sim.checkers import Checker
 from chaos.sim.client import REQUEST_TTL_MS, RETRY, TIMEOUT_MS, SimClient, Unanswered
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
-from cluster.machine.command_results import Result, Submitted
+from cluster.machine.base.command_results import Result, Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.table import NO_RATE, Limit, LimitSubject, SetLimit, rate_of
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.machine.tables import Job
-from cluster.machine.workers.job_requirements import (
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import (
     AMOUNT_SCALE,
     RESOURCE_PREFIX,
     ResourceReservations,
     Wants,
 )
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.limits.commands import SetBreaker, SetLimit
+from cluster.machine.stored.limits.rows import NO_RATE, Limit, LimitSubject
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.tables import Job
 lazy from chaos.sim.snapshot_storage import SimNode
 lazy from chaos.sim.world import World
 

@@ -12,11 +12,11 @@ from chaos.sim.checkers import Checker
 from chaos.sim.worker import Key, SimWorker
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.effects import Effects
-from cluster.machine.limits.table import Limit, LimitSubject
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.requirements import offered_amount
+from cluster.machine.stored.limits.rows import Limit, LimitSubject
+from cluster.machine.stored.workflows.tables.workflows import WORKFLOWS
 from cluster.machine.tables import Job
-from cluster.machine.workers.job_requirements import offered_amount
-from cluster.machine.workflows.table import WORKFLOWS
 lazy from chaos.sim.snapshot_storage import SimNode
 lazy from chaos.sim.world import World
 lazy from quorate.wire.frames.from_node import Assignment

@@ -7,7 +7,7 @@ from contextlib import suppress
 from cluster.actors.errors import NotLeader, Overloaded
 from cluster.consensus import TransferError
 from cluster.machine.commands import SetTimeBack
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 lazy from chaos.sim.snapshot_storage import SimNode
 lazy from chaos.sim.world import World
 

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from chaos.sim.checkers import Checker
 from chaos.sim.schedules import Entry
 from cluster.machine.effects import Effects
-from cluster.machine.schedules.fire_and_replan import RAN_AHEAD
-from cluster.machine.schedules.recent_outcomes import OUTCOMES_MAX
-from cluster.machine.shared_value_types import ScheduleEvent
+from cluster.machine.reducers.schedules.fire_and_replan import RAN_AHEAD
+from cluster.machine.stored.schedules.recent_outcomes import OUTCOMES_MAX
+from cluster.machine.stored.schedules.rows import ScheduleEvent
 from cluster.policy.timing import Occurrence, OmittedInstant, iter_instants
 from cluster.policy.timing.catchup import UNCOUNTED
 lazy from chaos.sim.snapshot_storage import SimNode

@@ -11,7 +11,13 @@ from chaos.ready_rows import ready_rows
 from chaos.sim.client import RETRY, TIMEOUT_MS, SimClient, Unanswered
 from chaos.sim.schedules import CALENDAR, DAY_MS, Entry
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
-from cluster.machine.command_results import BackfillStarted, Done, Rejected, Result, ScheduleSaved
+from cluster.machine.base.command_results import (
+    BackfillStarted,
+    Done,
+    Rejected,
+    Result,
+    ScheduleSaved,
+)
 from cluster.machine.commands import (
     CancelJobs,
     Command,
@@ -24,8 +30,8 @@ from cluster.machine.commands import (
     TriggerSchedule,
 )
 from cluster.machine.effects import Effects
-from cluster.machine.shared_value_types import OVERLAPS, JobSpec
-from cluster.machine.tables import ScheduleRow
+from cluster.machine.stored.jobs.rows import OVERLAPS, JobSpec
+from cluster.machine.stored.schedules.rows import ScheduleRow
 from cluster.policy.timing import TimingError
 lazy from chaos.sim.snapshot_storage import SimNode
 lazy from chaos.sim.world import World

@@ -39,7 +39,7 @@ from chaos.sim.quarter_pipelines import (
 from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.history.background_writer import WriteBuffer
 from cluster.machine.invariants import check_invariants
-from cluster.machine.workflows import table
+from cluster.machine.stored.workflows.tables import workflows
 from quorate import QuorateError
 from quorate.testing import simulated
 from quorate.testing.simulation.time_and_fault_control import World
@@ -298,7 +298,7 @@ async def run_quarter(seed: int, days: int = DAYS) -> Counter[str]:
     """Simulates one quarter, and returns what happened how often. Raises AssertionError."""
     with (
         closing(sqlite3.connect(":memory:")) as db,
-        patch.object(table, "KEPT_MAX", WORKFLOWS_KEPT),
+        patch.object(workflows, "KEPT_MAX", WORKFLOWS_KEPT),
     ):
         pipelines = Pipelines(seed, Warehouse(db))
         start = datetime(2026, 1 + seed % 11, 1, 9, 17, tzinfo=UTC)

@@ -24,8 +24,9 @@ from cluster.history.hourly_and_daily_totals import JobTotals
 from cluster.history.hourly_and_daily_totals import TotalsKey as TotalKey
 from cluster.insight.scaling.recommendation_service import ScalingService
 from cluster.machine.commands import JobGroup, PutSchedule, SubmitJobs
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.services.workers.scaling import pools_of, render_pool, scale_in
 from quorate.cli.cluster.autoscaler import PoolResizer, ResizeCommand, ScalingLimits
 from quorate.errors import NotFound, QuorateError, Unavailable

@@ -10,7 +10,7 @@ from random import Random
 from typing import Any
 
 from cluster.machine.base.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
-from cluster.machine.shared_value_types import OVERLAPS
+from cluster.machine.stored.jobs.rows import OVERLAPS
 from quorate.testing.simulation.node_clock import EPOCH_MS
 
 MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000

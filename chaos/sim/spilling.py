@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from itertools import cycle
 from unittest.mock import patch
 
-from cluster.machine.jobs import description_and_metadata
-from cluster.machine.jobs.storage import cold_fields
+from cluster.machine.reducers.jobs.storage import cold_fields
+from cluster.machine.stored.jobs.tables import notes
 from cluster.state_memory import spilled_values, spilling
 
 BUDGETS = (400, 1 << 30, 4_000)  # bytes; each start of a node takes the next one
@@ -27,7 +27,7 @@ def different_budgets() -> Iterator[None]:
         patch.object(spilling.Spiller, "set_budget", set_next),
         patch.object(spilled_values, "VALUE_BYTES_MIN", 1),
         patch.multiple(spilling, VALUE_BYTES_MIN=1, GARBAGE_BYTES_MIN=1 << 60),
-        patch.object(description_and_metadata, "GROUP_BYTES_MIN", 1),
+        patch.object(notes, "GROUP_BYTES_MIN", 1),
         patch.object(cold_fields, "BLOCK_BYTES_PER_JOB_MIN", 0),
     ):
         yield

@@ -7,12 +7,12 @@ import asyncio
 
 from chaos.sim.checkers import Checker
 from chaos.sim.client import RETRY, SimClient
-from cluster.machine.command_results import CreatedId, PerJobCodes, Rejected, UndoResult
+from cluster.machine.base.command_results import CreatedId, PerJobCodes, Rejected, UndoResult
 from cluster.machine.commands import CancelJobs, JobGroup
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
 lazy from chaos.sim.snapshot_storage import SimNode
 lazy from chaos.sim.world import World
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from chaos.sim.snapshot_storage import WORKER_TTL_MS
 from chaos.sim.websocket import Connection
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.settings import parse_address
 from quorate.testing.simulation.network import NoNetwork
 from quorate.wire.frames import from_node

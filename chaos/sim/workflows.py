@@ -7,31 +7,30 @@ from typing import Any
 from chaos.ready_rows import ready_rows
 from chaos.sim.checkers import Checker
 from chaos.sim.client import RETRY, SimClient
-from cluster.machine.command_results import LockResult, Rejected, Submitted
+from cluster.machine.base.command_results import LockResult, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, Command, SubmitLinked
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
-from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
-from cluster.machine.published_event_table import SendEvent
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.workflows.step_readiness import StepVerdict, judge_with_nesting
+from cluster.machine.reducers.workflows.which_failures_are_handled import (
+    NOT_NEEDED,
+    unhandled_failures,
+)
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import (
-    MAP_ITEM_REF,
+from cluster.machine.stored.hooks.commands import SendEvent
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import Callback, Dependency, JobSpec, LinkedGroup
+from cluster.machine.stored.locks.commands import AcquireLock, ReleaseLock, RenewLock, SizeLock
+from cluster.machine.stored.workflows.commands import (
     CancelWorkflow,
-    Edge,
     PauseWorkflow,
     RetryWorkflow,
-    StepPlan,
     SubmitWorkflow,
-    Wait,
 )
-from cluster.machine.workflows.step_readiness import StepVerdict, judge_with_nesting
-from cluster.machine.workflows.which_failures_are_handled import NOT_NEEDED, unhandled_failures
+from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan, Wait
 lazy from chaos.sim.snapshot_storage import SimNode
 lazy from chaos.sim.world import World
-lazy from cluster.machine.workflows.dag_index import Graph
-lazy from cluster.machine.workflows.table import Workflow
+lazy from cluster.machine.stored.workflows.dag_index import Graph
+lazy from cluster.machine.stored.workflows.rows import Workflow
 
 FLOW = "flow"  # The tag of all jobs that this module creates.
 ENDS: tuple[Any, ...] = ("success", "success", "failure", "ended")

@@ -50,8 +50,8 @@ from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.api.workers import stream_websocket
 from cluster.machine.effects import Effects
-from cluster.machine.shared_value_types import WorkerSpec
-from cluster.machine.workflows import advancing as items
+from cluster.machine.reducers.workflows import advancing as items
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.testing.simulation.cluster import Cluster, Quorum
 from quorate.testing.simulation.patch_running_loop import SimulatedLoop
 from quorate.testing.simulation.process_task_tracking import SimulatedProcess

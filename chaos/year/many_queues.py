@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from chaos.year.node import FastNode
 from cluster.machine import views
 from cluster.machine.commands import CancelJobs, JobGroup, SubmitJobs
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.machine.tables import QUEUES_IDLE_MAX
 from cluster.projections.metrics import QUEUES_SHOWN_MAX
 

@@ -15,7 +15,7 @@ from cluster.history import ScheduleEventRecord
 from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.pruning_and_merging import HistoryMaintenance
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.machine.command_results import Rejected, Result
+from cluster.machine.base.command_results import Rejected, Result
 from cluster.machine.commands import Batch, Command, RaiseLevel, encode_batch
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import HIGHEST_LEVEL

@@ -21,7 +21,8 @@ from cluster.machine.commands import (
     SubmitJobs,
 )
 from cluster.machine.effects import Effects
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

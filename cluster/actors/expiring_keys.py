@@ -4,7 +4,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from cluster.clock import Clock
-from cluster.machine.access.api_keys import KEYS_MAX, Key, Keys
+from cluster.machine.stored.access.rows import KEYS_MAX, Key
+from cluster.machine.stored.access.tables import Keys
 
 # A key is reported during the last fifth of its life, so that short-lived keys can be replaced on
 # a schedule without a warning.

@@ -9,15 +9,10 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from cluster.clock import Clock
-from cluster.machine.access.api_keys import KEYS_MAX, Key
-from cluster.machine.access.key_activity import (
-    ADDRESS_CHARACTERS_MAX,
-    KeyUse,
-    LastUses,
-    RevokedKey,
-    RevokedKeys,
-)
 from cluster.machine.state import State
+from cluster.machine.stored.access.commands import KeyUse
+from cluster.machine.stored.access.rows import ADDRESS_CHARACTERS_MAX, KEYS_MAX, Key, RevokedKey
+from cluster.machine.stored.access.tables import LastUses, RevokedKeys
 
 STORE_INTERVAL_MS = 3_600_000
 STILL_PRESENTED_MS = 900_000

@@ -17,9 +17,9 @@ lazy from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, 
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import views
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.views import stopped_schedules
+from cluster.machine.reducers.schedules.views import stopped_schedules
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
 
 TASKS_MAX = 1_000  # Distinct (queue, task) pairs. Further pairs are counted with empty labels.
 LABELS_MAX = 1_000  # Queues and schedules exported. Those that have waited longest come first.

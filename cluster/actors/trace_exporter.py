@@ -18,8 +18,8 @@ import msgspec
 
 from cluster.actors.actor import Actor
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import Attempt
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import Attempt
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 from cluster.settings.otlp_headers import collector_headers

@@ -20,7 +20,7 @@ from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION
 from cluster.api.http.endpoint_framework import SUBMISSIONS
 from cluster.api.http.tls import CHECK_INTERVAL_S, ServerCertificate
 from cluster.api.workers.stream_websocket import CONNECTIONS
-from cluster.machine.access.api_keys import Key
+from cluster.machine.stored.access.rows import Key
 from cluster.services.access.bootstrap_admin_key import (
     FIRST_KEY_SETTING,
     RECOVERY_KEY_SETTING,

@@ -18,7 +18,7 @@ from cluster.api.http.finished_job_peer_lookup import AppliedButNotLocalError
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.submission_keys import IDEMPOTENCY_KEY, request_key
 from cluster.machine import views
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.views import JobFilter, JobView, ScheduleView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.role_permissions import READ, READ_PAYLOADS, SUBMIT

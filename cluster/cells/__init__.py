@@ -2,7 +2,8 @@
 
 A cell is an ordinary cluster, and every tenant lives in exactly one cell. No job, lock or log entry
 crosses cells, so cells share no bottleneck. The cell `home` manages the directory: the list of
-cells, the tenants and their placements, the API keys and the sign-ons (`cluster.machine.cells`).
+cells, the tenants and their placements, the API keys and the sign-ons
+(`cluster.machine.stored.cells`).
 
 * `directory_replication` lets each cell's leader long-poll `home` and commit the differences to its
   own log. Every cell thus authenticates and routes by itself, also while `home` is down.

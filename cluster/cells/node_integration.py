@@ -61,12 +61,19 @@ from cluster.cells.stranded_work import (
     last_served_incarnation,
     split_towards,
 )
-from cluster.machine import cells as tables
-from cluster.machine.access.tenant_records import TenantRecord
-from cluster.machine.cell_split_table import DropMoved, splits
-from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
 from cluster.machine.commands import Command
-from cluster.machine.shards import shard_map
+from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.shards.shard_map import shard_map
+from cluster.machine.reducers.splits.views import splits
+from cluster.machine.stored.cells.commands import (
+    ConfirmDirectory,
+    CopyDirectory,
+    PlaceTenant,
+    PutCell,
+)
+from cluster.machine.stored.cells.tables import HOME
+from cluster.machine.stored.splits.commands import DropMoved
+from cluster.machine.stored.tenants.rows import TenantRecord
 from cluster.services.access.principals import PRINCIPAL, Keyring, Principal
 from cluster.services.access.proposing import propose
 from cluster.services.base.errors import ProblemError, problem_from_exception

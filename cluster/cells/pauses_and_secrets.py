@@ -18,11 +18,12 @@ from msgspec import Struct
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.machine import views
-from cluster.machine.access.secrets import Secrets, tasks_bound_to
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.queue_and_task_controls import ALL_QUEUES, NOTIFICATION_LANE
-from cluster.machine.shards import shard_map
+from cluster.machine.reducers.access.secrets import tasks_bound_to
+from cluster.machine.reducers.shards.shard_map import shard_map
+from cluster.machine.stored.access.tables import Secrets
+from cluster.machine.stored.queues.rows import ALL_QUEUES, NOTIFICATION_LANE
 from cluster.services.jobs.shard_placement import Shards
 from cluster.services.limits.shard_limits import declared_with_shards
 from quorate.wire.shard_rules import SHARDED, sharded_paths

@@ -9,7 +9,7 @@ import msgspec
 
 from cluster.api.http.minimal_http import LEADER_HEADER
 from cluster.api.http.tls import peer_ssl_context
-from cluster.machine.cell_split_table import splits
+from cluster.machine.reducers.splits.views import splits
 from cluster.raft_state import RaftState
 from cluster.services.base.errors import ProblemError
 from cluster.settings import Settings

@@ -47,10 +47,10 @@ from cluster.cells.shard_routing import (
     switches_sharded_queue,
 )
 from cluster.cells.stranded_work import holds_work_of
-from cluster.machine import cells as tables
-from cluster.machine.cells import HOME, ID_RANGE_BITS
-from cluster.machine.shards import shard_map
+from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.shards.shard_map import shard_map
 from cluster.machine.state import State
+from cluster.machine.stored.cells.tables import HOME, ID_RANGE_BITS
 from cluster.services.access.principals import Principal
 from cluster.services.base.decoding import MSGPACK_TYPES, NDJSON_TYPES, media_type
 from cluster.services.base.errors import ProblemError, outcome_unknown

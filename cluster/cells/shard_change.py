@@ -11,7 +11,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.shards import SetShardChange, ShardChange, ShardChanges, ShardMap
+from cluster.machine.stored.shards.commands import SetShardChange
+from cluster.machine.stored.shards.rows import ShardChange, ShardMap
+from cluster.machine.stored.shards.tables import ShardChanges
 from cluster.services.access.proposing import propose
 from cluster.services.base.errors import ProblemError
 

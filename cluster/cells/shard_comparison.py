@@ -8,8 +8,9 @@ from msgspec.structs import replace
 from cluster.actors.node_parts import NodeParts
 from cluster.cells.node_integration import CellRuntime
 from cluster.cells.shard_survey import Survey, survey_cell
-from cluster.machine.cells import HOME
-from cluster.machine.shards import ShardMap, shard_map
+from cluster.machine.reducers.shards.shard_map import shard_map
+from cluster.machine.stored.cells.tables import HOME
+from cluster.machine.stored.shards.rows import ShardMap
 from cluster.services.access.principals import Keyring
 from cluster.services.base.errors import ProblemError
 from quorate.wire import decoders

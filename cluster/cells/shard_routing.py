@@ -13,7 +13,7 @@ from cluster.api.http.endpoint_framework import EndpointHandler
 from cluster.api.http.minimal_http import BATCH_PATH, JOBS_PATH
 from cluster.api.http.submission_keys import KEY_NUMBER
 from cluster.api.jobs.batch_body import check_batch_size, decode_batch
-from cluster.machine import cells as tables
+from cluster.machine.reducers.cells import directory as tables
 from cluster.machine.state import State
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.decoding import BodyDecoder

@@ -14,19 +14,20 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.access.secrets import Secrets, tasks_bound_to
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.cells import HOME
 from cluster.machine.commands import SubmitJobs
-from cluster.machine.event_rules import Rules
-from cluster.machine.incoming_webhooks import Hooks
-from cluster.machine.jobs.keys.dead_holders import is_free
-from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.jobs.storage.rows import Job
-from cluster.machine.shards import ShardChanges, ShardMap, shard_map
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.templates import templates
+from cluster.machine.reducers.access.secrets import tasks_bound_to
+from cluster.machine.reducers.jobs.keys.dead_holders import is_free
+from cluster.machine.reducers.shards.shard_map import shard_map
+from cluster.machine.reducers.templates.versions import templates
+from cluster.machine.stored.access.tables import Secrets
+from cluster.machine.stored.cells.tables import HOME
+from cluster.machine.stored.hooks.tables import Hooks, Rules
+from cluster.machine.stored.jobs.rows import Callback, JobSpec
+from cluster.machine.stored.jobs.storage.rows import Job
+from cluster.machine.stored.shards.rows import ShardMap
+from cluster.machine.stored.shards.tables import ShardChanges
 from cluster.services.access.proposing import propose
 from cluster.services.applications.shard_declarations import shard_key_of, sharding_change
 from cluster.services.jobs.shard_placement import Shards

@@ -6,12 +6,13 @@ was deleted after the backup, and the jobs that a restored cell accepted before 
 tenant lives. It is kept and reported, also after further restores, because no other cell has it.
 """
 
-from cluster.machine import cells as tables
 from cluster.machine import views
-from cluster.machine.access import views as access_views
 from cluster.machine.base.named_resources import NamedTable
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.reducers.cells import directory
+from cluster.machine.reducers.tenants import views as access_views
 from cluster.machine.state import State
+from cluster.machine.stored.cells import rows as cells_rows
 
 NAMES_PER_YIELD = 500
 
@@ -28,9 +29,9 @@ def departed_tenants(state: State) -> Yielding[list[str]]:
     names += [f"{row.owner}." for row in state_tables.workflows.by_id.values()]
     for table in state_tables.standalone.values():
         names += table.by_name if isinstance(table, NamedTable) else ()
-    local_owners, departed = (None, tables.own_cell(state)), set()
+    local_owners, departed = (None, directory.own_cell(state)), set()
     for count, name in enumerate(names, 1):
-        if tables.owner_of(state, name) not in local_owners:
+        if directory.owner_of(state, name) not in local_owners:
             departed.add(name.partition(".")[0])
         if count % NAMES_PER_YIELD == 0:
             yield
@@ -40,8 +41,8 @@ def departed_tenants(state: State) -> Yielding[list[str]]:
 def last_served_incarnation(state: State, *, awaits_cells: bool) -> int:
     """Return the `first_id_after_restore` with which this state last accepted work. It grows with
     every restore and failover, and is 0 for the original cluster."""
-    identity = tables.identity(state)
-    if identity is not None and identity.confirmed_incarnation != tables.UNCONFIRMED:
+    identity = directory.identity(state)
+    if identity is not None and identity.confirmed_incarnation != cells_rows.UNCONFIRMED:
         return identity.confirmed_incarnation
     # A backup of `home` that is older than its cells serves until the first cell calls.
     has_served = not awaits_cells and state.next_job_id > state.first_id_after_restore
@@ -51,11 +52,11 @@ def last_served_incarnation(state: State, *, awaits_cells: bool) -> int:
 def split_towards(state: State, tenant: str) -> str:
     """Return the cell that was split from this one, and is the tenant's cell or an ancestor of it.
     Return "" if there is none."""
-    name, cells = tables.cell_of(state, tenant), tables.cells(state)
+    name, cells = directory.cell_of(state, tenant), directory.cells(state)
     for _ in range(len(cells)):  # A reused name can form a cycle.
         if (row := cells.find(name)) is None:
             break
-        if row.parent == tables.own_cell(state):
+        if row.parent == directory.own_cell(state):
             return name
         name = row.parent
     return ""
@@ -85,7 +86,7 @@ class StrandedWork:
         """Search again if a placement has changed, and forget the tenants that were cleaned up."""
         candidates, changes = [*self.tenants], self._placement_changes
         if (token := views.keys(state).cache_token) is not self._directory_token:
-            changes = sum(row.version for row in tables.placements(state).rows())
+            changes = sum(row.version for row in directory.placements(state).rows())
         if changes != self._placement_changes:
             candidates = yield from departed_tenants(state)
         found = []

@@ -6,19 +6,18 @@ Every table that a split moves is either in FINDERS or in UNLISTED, which a test
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from cluster.machine.access.secrets import SecretBindings, Secrets
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.broker_records import BrokerRecords
-from cluster.machine.checkins import Checkins
-from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
-from cluster.machine.event_rules import Rules
-from cluster.machine.incoming_webhooks import Hooks
-from cluster.machine.splitting.cross_tenant_references import queues_of
+from cluster.machine.reducers.splits.cross_tenant_references import queues_of
 from cluster.machine.state import State
+from cluster.machine.stored.access.tables import SecretBindings, Secrets
+from cluster.machine.stored.alerts.tables import Checkins
+from cluster.machine.stored.broker.tables import BrokerRecords
+from cluster.machine.stored.durable.tables.event_backlogs import Backlogs
+from cluster.machine.stored.hooks.tables import Hooks, Rules
+from cluster.machine.stored.tasks.tables import Declarations
+from cluster.machine.stored.templates.tables import Templates
 from cluster.machine.tables import Tables
-from cluster.machine.task_declarations import Declarations
-from cluster.machine.templates import Templates
 
 NAMED_MAX = 20  # for each table
 ROWS_PER_YIELD = 500

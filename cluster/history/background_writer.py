@@ -61,11 +61,11 @@ from cluster.history.transfer.gap_tracker import GapTracker
 from cluster.history.transfer.gaps import HistoryGap, total_entries
 from cluster.history.transfer.send_and_receive_thread import HistoryTransfer
 from cluster.machine.effects import EndedJobs, EndedRun, Finished
-from cluster.machine.erasures.table import Erasure, unpack_ids
-from cluster.machine.jobs.description_and_metadata import Search
-from cluster.machine.jobs.key_and_date_filter import KeysAndDates
-from cluster.machine.jobs.lifecycle import FAILED, STATUS
-from cluster.machine.queue_and_task_controls import QueueSet
+from cluster.machine.reducers.jobs.key_and_date_filter import KeysAndDates
+from cluster.machine.stored.erasures.rows import Erasure, unpack_ids
+from cluster.machine.stored.jobs.lifecycle import FAILED, STATUS
+from cluster.machine.stored.jobs.tables.notes import Search
+from cluster.machine.stored.queues.rows import QueueSet
 from cluster.utils.auto_slots import AutoSlots
 from cluster.utils.node_warning import NodeWarning
 from cluster.vitals.throttle_background_threads import UNTHROTTLED, ThreadThrottle

@@ -13,7 +13,7 @@ from cluster.history.pruning_and_merging import HistoryMaintenance, TenantEraser
 from cluster.history.retention.row_removal import IN_LIST
 from cluster.history.schema import pruning_transaction, transaction
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.machine.erasures.table import Erasure
+from cluster.machine.stored.erasures.rows import Erasure
 
 NEXT_CHUNK_SQL = (
     "SELECT min(id) FROM chunk INDEXED BY chunk_band WHERE band = ? AND id > ?"

@@ -26,7 +26,7 @@ from cluster.history.chunks.weighted_rows_for_aggregation import (
     WeightedRows,
 )
 from cluster.history.record_types import HistoryDamagedError
-from cluster.machine.workers.attempt_cost import PAID_MAX, Spent, Use, correction_ms
+from cluster.machine.stored.jobs.attempt_cost import PAID_MAX, Spent, Use, correction_ms
 from quorate.wire.parsing.encoded_attributes import PER_RUN_TAGS
 
 # -- retry and arrival totals ----------------------------------------------------------------------

@@ -18,13 +18,12 @@ from cluster.history.chunks.chunk_codec import ColumnValues
 from cluster.history.chunks.column_encodings import ConcatenatedBytes, RepeatedValues
 from cluster.history.record_types import FinishedJob, PastAttempt
 from cluster.machine.effects import Effects, EndedJobs, EndedRun, Finished
-from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SetRow
-from cluster.machine.jobs.lifecycle import STATUS
-from cluster.machine.jobs.links.commands import Needs
-from cluster.machine.jobs.storage.rows import NO_TIMING, JobTiming
-from cluster.machine.shared_value_types import Attempt, JobSpec, text_length
+from cluster.machine.stored.jobs.attempt_cost import Spent
+from cluster.machine.stored.jobs.lifecycle import STATUS
+from cluster.machine.stored.jobs.rows import Attempt, JobSpec, Needs, text_length
+from cluster.machine.stored.jobs.storage.rows import NO_TIMING, JobTiming
+from cluster.machine.stored.jobs.tables.limit_keys import KeyRow, KeyUsage, SetRow
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
-from cluster.machine.workers.attempt_cost import Spent
 from cluster.utils.scratch_files import SpilledBytes, read_all
 
 NO_EXTRA = JobExtra()

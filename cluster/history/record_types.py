@@ -8,11 +8,11 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from cluster.machine.jobs.description_and_metadata import Search
-from cluster.machine.jobs.key_and_date_filter import KeysAndDates, NamedValue
-from cluster.machine.jobs.links.commands import Needs
-from cluster.machine.queue_and_task_controls import QueueSet
-from cluster.machine.workers.attempt_cost import Use
+from cluster.machine.reducers.jobs.key_and_date_filter import KeysAndDates, NamedValue
+from cluster.machine.stored.jobs.attempt_cost import Use
+from cluster.machine.stored.jobs.rows import Needs
+from cluster.machine.stored.jobs.tables.notes import Search
+from cluster.machine.stored.queues.rows import QueueSet
 from quorate.wire.parsing.encoded_attributes import is_created_by
 
 

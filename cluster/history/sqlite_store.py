@@ -69,8 +69,8 @@ from cluster.history.schema import (
 )
 from cluster.history.transfer import gaps
 from cluster.history.transfer.gaps import HistoryGap
-from cluster.machine.durable.step_journal import Function
-from cluster.machine.queue_and_task_controls import QueueSet
+from cluster.machine.stored.durable.rows import Function
+from cluster.machine.stored.queues.rows import QueueSet
 
 CACHE_BYTES = 32 << 20
 # Limits for one slice of a listing, so that other searches get a turn.

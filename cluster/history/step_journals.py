@@ -27,7 +27,7 @@ from msgspec.structs import astuple, replace
 
 from cluster.history.record_types import HistoryError
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.durable.step_journal import LARGE_VALUE_BYTES, Function, Record
+from cluster.machine.stored.durable.rows import LARGE_VALUE_BYTES, Function, Record
 from cluster.machine.tables import Job
 from cluster.utils.fast_zlib import DecompressingReader, compress, compressobj
 lazy from cluster.history.background_writer import HistoryReaders

@@ -18,11 +18,10 @@ from typing import Any
 import msgspec
 
 from cluster import machine
-from cluster.machine.base.reducer_registry import REDUCERS, reduces
+from cluster.machine.base.command_results import Rejected, Result
+from cluster.machine.base.forward_jumps import JUMP_MIN_MS, with_jump
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
-from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Batch, Unreadable
-from cluster.machine.durable.outlasting_jobs import end_waiting_jobs
 from cluster.machine.effects import Effects, Finished, new_effects
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
@@ -31,18 +30,22 @@ from cluster.machine.feature_level_support import (
     LEVEL_6,
     is_allowed_at_level,
 )
-from cluster.machine.jobs import lock_handover, same_entry_assignment
-from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
-from cluster.machine.jobs.keys.debounced_options import drop_outdated_limit_keys
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import expire_packed_keys
-from cluster.machine.jobs.links import notify_dependents_of_job_end
-from cluster.machine.jobs.links.dependencies_and_callbacks import advance_superseding_jobs
-from cluster.machine.limits.declared_limits import follow_declared_limits
-from cluster.machine.locks import extend_all_leases
-from cluster.machine.schedules.overlap import settle_ended_runs
+from cluster.machine.reducers.attempts import same_entry_assignment
+from cluster.machine.reducers.durable.outlasting_jobs import end_waiting_jobs
+from cluster.machine.reducers.jobs import watchers
+from cluster.machine.reducers.jobs.keys.debounced_options import drop_outdated_limit_keys
+from cluster.machine.reducers.jobs.keys.unique_and_idempotency_keys import expire_packed_keys
+from cluster.machine.reducers.jobs.links.dependencies_and_callbacks import advance_superseding_jobs
+from cluster.machine.reducers.limits.declared_limits import follow_declared_limits
+from cluster.machine.reducers.locks import handover
+from cluster.machine.reducers.locks.grants import extend_all_leases
+from cluster.machine.reducers.registry import REDUCERS, reduces
+from cluster.machine.reducers.schedules.overlap import settle_ended_runs
+from cluster.machine.reducers.time.timer_handlers import fire
+from cluster.machine.reducers.workflows.submit_pause_cancel_retry import on_attempts_stopped
 from cluster.machine.state import NO_JOBS, State
-from cluster.machine.time.forward_jump_records import JUMP_MIN_MS, with_jump
-from cluster.machine.time.replicated_timers import (
+from cluster.machine.stored.jobs.tables.stopping_jobs import Stopping
+from cluster.machine.stored.time.replicated_timers import (
     BLOCK_DUE,
     DEADLINE,
     DUE,
@@ -51,8 +54,6 @@ from cluster.machine.time.replicated_timers import (
     SCHEDULE,
     in_firing_order,
 )
-from cluster.machine.time.timer_handlers import fire
-from cluster.machine.workflows.submit_pause_cancel_retry import on_attempts_stopped
 from cluster.utils.local_errors import LOCAL_ERRORS
 
 # Reducers and the handlers of ended jobs register themselves when their modules are imported.
@@ -238,7 +239,7 @@ def _notify_watchers(state: State, effects: Effects, position: int) -> Yielding[
         if position > first and (position - first) % NOTIFICATIONS_PER_YIELD == 0:
             yield
         try:
-            yield from notify_dependents_of_job_end.notify_watchers(state, ended[position], effects)
+            yield from watchers.notify_watchers(state, ended[position], effects)
         except Exception as bug:
             _record_bug(state, bug)
         position += 1
@@ -286,7 +287,7 @@ def _handle_stops_and_locks(
     while state.jobs_waiting:
         yield from _end_waiting_jobs(state, effects)
     try:
-        yield from lock_handover.hand_over_locks(state, effects, ended_from, ready_from)
+        yield from handover.hand_over_locks(state, effects, ended_from, ready_from)
     except Exception as bug:
         _record_bug(state, bug)
 
@@ -354,6 +355,6 @@ def _start_waiting_work(state: State, row: Stopping, effects: Effects) -> Yieldi
     if tables.watched:
         error = letter.error_type, str(letter.error_message)
         finished = Finished(letter.job, letter.finished_ms, None, *error)
-        yield from notify_dependents_of_job_end.notify_stopped(state, row, finished, effects)
+        yield from watchers.notify_stopped(state, row, finished, effects)
     if row.workflow_id and not tables.stopping.has_workflow(row.workflow_id):
         yield from on_attempts_stopped(state, row.workflow_id, effects)

@@ -9,19 +9,19 @@ from itertools import chain, repeat
 from msgspec import Struct
 
 from cluster.machine.base.cold_values import ColdBytes, ColdElement, ColdField
-from cluster.machine.broker_records import BrokerRecords
-from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
-from cluster.machine.jobs.description_and_metadata import NOTES_PER_GROUP
-from cluster.machine.jobs.keys.key_table import Page
-from cluster.machine.jobs.storage.cold_fields import (
+from cluster.machine.reducers.jobs.storage.cold_fields import (
     fields_of_job,
     ids_at,
     ids_between,
     unshare_blocks,
 )
 from cluster.machine.state import State
+from cluster.machine.stored.broker.tables import BrokerRecords
+from cluster.machine.stored.durable.tables.event_backlogs import Backlogs
+from cluster.machine.stored.jobs.tables.keys import Page
+from cluster.machine.stored.jobs.tables.notes import NOTES_PER_GROUP
+from cluster.machine.stored.workflows.rows import Step
 from cluster.machine.tables import Tables
-from cluster.machine.workflows.table import Step
 
 
 def take_warm_fields(state: State) -> Iterator[ColdField]:

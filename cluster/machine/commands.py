@@ -19,8 +19,9 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from cluster.machine.base.schedule_timing_types import Count, Ms
-from cluster.machine.calendars import DeleteCalendar, PutCalendar
-from cluster.machine.jobs.commands import (
+from cluster.machine.resource_types import RESOURCE_TYPES
+from cluster.machine.stored.jobs.commands import (
+    IN_ORDER_POLICIES,
     AssignJobs,
     AssignMany,
     AssignNew,
@@ -32,33 +33,36 @@ from cluster.machine.jobs.commands import (
     CompleteMany,
     FailByOutage,
     FailJobs,
-    JobFailure,
     JobPostponement,
+    MixedGroup,
     PostponeJobs,
+    PurgeDead,
     ReleaseJobs,
+    RetryJobs,
+    SubmitJobs,
+    SubmitLinked,
+    SubmitMixed,
 )
-from cluster.machine.jobs.dead_letters import PurgeDead, RetryJobs
-from cluster.machine.jobs.links.commands import SubmitLinked
-from cluster.machine.jobs.storage.submit_commands import (
-    IN_ORDER_POLICIES,
+from cluster.machine.stored.jobs.rows import (
     ON_CONFLICT_AFTER,
     ON_CONFLICT_IN_ORDER,
     ON_CONFLICT_IN_STRICT_ORDER,
     ON_CONFLICT_REJECT,
     ON_CONFLICT_REPLACE,
     ON_CONFLICT_RETURN,
+    JobChanges,
+    JobFailure,
     JobGroup,
-    MixedGroup,
-    SubmitJobs,
-    SubmitMixed,
 )
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.queue_and_task_controls import SetControl
-from cluster.machine.resource_types import RESOURCE_TYPES
-from cluster.machine.schedules.commands import (
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.nodes.commands import BeginLife, RaiseLevel, SetTimeBack
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.schedules.commands import (
+    DeleteCalendar,
     DeleteSchedule,
     FireSchedule,
     PauseSchedule,
+    PutCalendar,
     PutLinkedSchedule,
     PutSchedule,
     ReplanSchedule,
@@ -68,9 +72,12 @@ from cluster.machine.schedules.commands import (
     StopBackfill,
     TriggerSchedule,
 )
-from cluster.machine.shared_value_types import JobChanges
-from cluster.machine.upgrade_restore_clock_commands import BeginLife, RaiseLevel, SetTimeBack
-from cluster.machine.workers.table import DrainWorker, RegisterWorker, RemoveWorker, UpdateWorker
+from cluster.machine.stored.workers.commands import (
+    DrainWorker,
+    RegisterWorker,
+    RemoveWorker,
+    UpdateWorker,
+)
 
 INT64_MAX = (1 << 63) - 1
 
@@ -81,6 +88,7 @@ COMMANDS = tuple(
 )
 TAGS: dict[Any, type] = {each.__struct_config__.tag: each for each in COMMANDS}
 assert len(TAGS) == len({*COMMANDS}), f"two commands have one tag; {max(TAGS) + 1} is free"
+
 if TYPE_CHECKING:
     Command: TypeAlias = Struct
 else:

@@ -17,15 +17,17 @@ from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, ColdField
 from cluster.machine.base.similar_effect_grouping import RunList
-from cluster.machine.durable.step_journal import Function
-from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage
-from cluster.machine.jobs.lifecycle import COMPLETED
-from cluster.machine.jobs.links.commands import Needs
-from cluster.machine.limits.table import Limit, LimitSubject
-from cluster.machine.queue_and_task_controls import Control
-from cluster.machine.shared_value_types import ScheduleEvent, WorkerSpec
-from cluster.machine.tables import Job, JobEntry, SpecRow
-from cluster.machine.workers.attempt_cost import Spent, Use
+from cluster.machine.stored.durable.rows import Function
+from cluster.machine.stored.jobs.attempt_cost import Spent, Use
+from cluster.machine.stored.jobs.lifecycle import COMPLETED
+from cluster.machine.stored.jobs.rows import Needs
+from cluster.machine.stored.jobs.storage.rows import Job, SpecRow
+from cluster.machine.stored.jobs.storage.table import JobEntry
+from cluster.machine.stored.jobs.tables.limit_keys import KeyRow, KeyUsage
+from cluster.machine.stored.limits.rows import Limit, LimitSubject
+from cluster.machine.stored.queues.rows import Control
+from cluster.machine.stored.schedules.rows import ScheduleEvent
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 UNDONE_ERROR_TYPE = "undone"  # `error_type` of an ending that was reversed by undo
 

@@ -5,14 +5,15 @@ from collections import Counter
 from itertools import chain
 
 from cluster.machine.base.schedule_timing_types import key_bucket
-from cluster.machine.imports.receipts import imported_as
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, UNIQUE
-from cluster.machine.jobs.storage.invariants import check_storage, shared_timers
-from cluster.machine.schedules.invariants import check_schedules
+from cluster.machine.reducers.imports.receipts import imported_as
+from cluster.machine.reducers.jobs.storage.invariants import check_storage, shared_timers
+from cluster.machine.reducers.schedules.invariants import check_schedules
+from cluster.machine.reducers.workflows.unique_keys import stored_key
 from cluster.machine.state import State
-from cluster.machine.tables import Job, JobExtra
-from cluster.machine.time.replicated_timers import (
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.requirements import reservations_of
+from cluster.machine.stored.jobs.rows import REQUEST, UNIQUE
+from cluster.machine.stored.time.replicated_timers import (
     BACKFILL,
     DEADLINE,
     DUE,
@@ -22,8 +23,7 @@ from cluster.machine.time.replicated_timers import (
     STOP,
     TimerGroup,
 )
-from cluster.machine.workers.job_requirements import reservations_of
-from cluster.machine.workflows.unique_keys import stored_key
+from cluster.machine.tables import Job, JobExtra
 from cluster.timerwheel import Timer
 
 

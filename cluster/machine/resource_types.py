@@ -1,47 +1,42 @@
 """The list of all replicated resource types. A tenant's rows are deleted in this order."""
 
-from cluster.machine.access.api_keys import KEY_TYPE
-from cluster.machine.access.key_activity import KEY_USE_TYPE
-from cluster.machine.access.payload_encryption_keys import PAYLOAD_KEY_TYPE
-from cluster.machine.access.secrets import SECRET_TYPE
-from cluster.machine.access.tenants import TENANT_TYPE
-from cluster.machine.access.trusted_sso_issuers import SIGN_ON_TYPE
-from cluster.machine.alerts.channels import CHANNEL_TYPE
-from cluster.machine.alerts.table import ALERT_TYPE
-from cluster.machine.applications.resource_type import APPLICATION_TYPE
-from cluster.machine.audit.resource_type import AUDIT_TYPE
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.broker_records import BROKER_RECORD_TYPE
-from cluster.machine.calendars import CALENDAR_TYPE
-from cluster.machine.cell_split_table import SPLIT_TYPE
-from cluster.machine.cells import CELL_TYPE
-from cluster.machine.checkins import CHECKIN_TYPE
-from cluster.machine.durable.questions import QUESTION_TYPE
-from cluster.machine.durable.resource_type import FUNCTION_TYPE
-from cluster.machine.erasures.resource_type import ERASURE_TYPE
-from cluster.machine.event_rules import RULE_TYPE
-from cluster.machine.imports.commands import IMPORT_TYPE
-from cluster.machine.incoming_webhooks import HOOK_TYPE
-from cluster.machine.jobs.checkpoints import CHECKPOINT_TYPE
-from cluster.machine.jobs.resource_type import JOB_TYPE
-from cluster.machine.jobs.streamed_jobs import STREAM_TYPE
-from cluster.machine.limits.budget_tables import BUDGET_TYPE
-from cluster.machine.limits.circuit_breakers import BREAKER_TYPE
-from cluster.machine.limits.lowered_limits import LOWERED_LIMIT_TYPE
-from cluster.machine.limits.rate_limiters import START_TYPE
-from cluster.machine.limits.table import LIMIT_TYPE
-from cluster.machine.locks import LOCK_TYPE
-from cluster.machine.mailboxes.resource_type import MAILBOX_TYPE
-from cluster.machine.published_event_table import EVENT_TYPE
-from cluster.machine.queue_and_task_controls import QUEUE_TYPE
-from cluster.machine.schedules.resource_type import SCHEDULE_TYPE
-from cluster.machine.shards import SHARD_MAP_TYPE
-from cluster.machine.task_declarations import DECLARATION_TYPE
-from cluster.machine.templates import TEMPLATE_TYPE
-from cluster.machine.undo.resource_type import UNDO_TYPE
-from cluster.machine.upgrade_restore_clock_commands import CLUSTER_TYPE
-from cluster.machine.workers.table import WORKER_TYPE
-from cluster.machine.workflows.resource_type import WORKFLOW_TYPE
+from cluster.machine.stored.access.resource_type import (
+    KEY_TYPE,
+    KEY_USE_TYPE,
+    SECRET_TYPE,
+    SIGN_ON_TYPE,
+)
+from cluster.machine.stored.alerts.resource_type import ALERT_TYPE, CHANNEL_TYPE, CHECKIN_TYPE
+from cluster.machine.stored.applications.resource_type import APPLICATION_TYPE
+from cluster.machine.stored.audit.resource_type import AUDIT_TYPE
+from cluster.machine.stored.broker.resource_type import BROKER_RECORD_TYPE
+from cluster.machine.stored.cells.resource_type import CELL_TYPE
+from cluster.machine.stored.durable.resource_type import FUNCTION_TYPE, QUESTION_TYPE
+from cluster.machine.stored.erasures.resource_type import ERASURE_TYPE
+from cluster.machine.stored.hooks.resource_type import EVENT_TYPE, HOOK_TYPE, RULE_TYPE
+from cluster.machine.stored.imports.resource_type import IMPORT_TYPE
+from cluster.machine.stored.jobs.resource_type import CHECKPOINT_TYPE, JOB_TYPE, STREAM_TYPE
+from cluster.machine.stored.limits.resource_type import (
+    BREAKER_TYPE,
+    BUDGET_TYPE,
+    LIMIT_TYPE,
+    LOWERED_LIMIT_TYPE,
+    START_TYPE,
+)
+from cluster.machine.stored.locks.resource_type import LOCK_TYPE
+from cluster.machine.stored.mailboxes.resource_type import MAILBOX_TYPE
+from cluster.machine.stored.nodes.resource_type import CLUSTER_TYPE
+from cluster.machine.stored.queues.resource_type import QUEUE_TYPE
+from cluster.machine.stored.schedules.resource_type import CALENDAR_TYPE, SCHEDULE_TYPE
+from cluster.machine.stored.shards.resource_type import SHARD_MAP_TYPE
+from cluster.machine.stored.splits.resource_type import SPLIT_TYPE
+from cluster.machine.stored.tasks.resource_type import DECLARATION_TYPE
+from cluster.machine.stored.templates.resource_type import TEMPLATE_TYPE
+from cluster.machine.stored.tenants.resource_type import PAYLOAD_KEY_TYPE, TENANT_TYPE
+from cluster.machine.stored.undo.resource_type import UNDO_TYPE
+from cluster.machine.stored.workers.resource_type import WORKER_TYPE
+from cluster.machine.stored.workflows.resource_type import WORKFLOW_TYPE
 
 RESOURCE_TYPES: tuple[ResourceType, ...] = (
     KEY_TYPE,

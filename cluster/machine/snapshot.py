@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.base.reducer_registry import RecordTable, Table
+from cluster.machine.base.forward_jumps import ForwardJump
 from cluster.machine.base.snapshot_record_splitting import (
     DictRecords,
     DictRows,
@@ -23,34 +23,30 @@ from cluster.machine.base.snapshot_record_splitting import (
     rows_of_dict,
     single_record,
 )
-from cluster.machine.checkins import arm_loaded_checkins
+from cluster.machine.base.table_protocols import RecordTable, Table
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     HIGHEST_LEVEL,
     LEVEL_5,
     unsupported_level_reason,
 )
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.key_table import KeyRecord, PageEntry, UniqueRecord
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
-    REQUEST,
-    UNIQUE,
-    arm_packed_keys,
-)
-from cluster.machine.jobs.links.tables import Callbacks
-from cluster.machine.jobs.storage.snapshot import JobLoader, job_sections
-from cluster.machine.jobs.storage.snapshot_columns import JOB_SECTIONS
-from cluster.machine.schedules.snapshot_format import ScheduleEntry, schedule_entry, schedule_row
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.alerts.checkins import arm_loaded_checkins
+from cluster.machine.reducers.jobs.keys.unique_and_idempotency_keys import arm_packed_keys
+from cluster.machine.reducers.jobs.storage.snapshot import JobLoader, job_sections
 from cluster.machine.state import State
-from cluster.machine.tables import QueueRow, SpecRow, Tables, Totals
-from cluster.machine.time.forward_jump_records import ForwardJump
-from cluster.machine.time.replicated_timers import (
-    BACKFILL,
-    SCHEDULE,
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import REQUEST, UNIQUE, JobSpec
+from cluster.machine.stored.jobs.storage.snapshot_columns import JOB_SECTIONS
+from cluster.machine.stored.jobs.tables.keys import KeyRecord, PageEntry, UniqueRecord
+from cluster.machine.stored.jobs.tables.links import Callbacks
+from cluster.machine.stored.schedules.snapshot_format import (
+    ScheduleEntry,
+    schedule_entry,
+    schedule_row,
 )
-from cluster.machine.workflows.commands import ItemAllowance
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.stored.time.replicated_timers import BACKFILL, SCHEDULE
+from cluster.machine.stored.workflows.rows import ItemAllowance, Workflow
+from cluster.machine.tables import QueueRow, SpecRow, Tables, Totals
 from cluster.utils.dict_cursor import ValuePositions
 from cluster.utils.fast_zlib import compress, decompress
 
@@ -135,7 +131,6 @@ RECORD_TYPES: dict[str, type] = {
     "end": int,
 }
 
-
 # -- writing and reading ---------------------------------------------------------------------------
 
 RECORD_BYTES_MAX = 1 << 30
@@ -146,7 +141,6 @@ _envelope = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
 _record_decoders: dict[str, msgspec.msgpack.Decoder[Any]] = {
     section: msgspec.msgpack.Decoder(RECORD_TYPES[section]) for section in SECTIONS
 }
-
 
 RecordEncoder = Callable[[RecordsInParts, Callable[[object], bytes]], Iterable[bytes]]
 

@@ -2,8 +2,9 @@
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 
+from cluster.machine.base.command_results import Result, Submitted
 from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_18, LEVEL_19
-from cluster.machine.command_results import Result, Submitted
+from cluster.machine.base.forward_jumps import ForwardJump
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
@@ -14,11 +15,10 @@ from cluster.machine.feature_level_support import (
     LEVEL_12,
     LEVEL_13,
 )
-from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
+from cluster.machine.stored.jobs.tables.stopping_jobs import Stopping
+from cluster.machine.stored.time.replicated_timers import Timers
+from cluster.machine.stored.workflows.rows import ItemAllowance
 from cluster.machine.tables import Job, Tables, Totals, copy_row
-from cluster.machine.time.forward_jump_records import ForwardJump
-from cluster.machine.time.replicated_timers import Timers
-from cluster.machine.workflows.commands import ItemAllowance
 from cluster.utils.auto_slots import AutoSlots
 
 FIRST_ID = 1

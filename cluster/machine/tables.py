@@ -1,12 +1,11 @@
-"""The container of all replicated tables, with the rows of schedules and the counters of jobs.
+"""The container of all replicated tables, with the counters of jobs.
 
 Reducers and views reach rows through `Tables`. No row is tracked by the cyclic garbage collector:
-see `jobs.storage.rows`.
+see `stored.jobs.storage.rows`.
 """
 
-from array import array
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Iterator, Sized
 from itertools import chain
 from operator import call
 from typing import Any
@@ -14,73 +13,71 @@ from typing import Any
 from msgspec import Struct
 from sortedcontainers import SortedDict
 
-from cluster.machine import task_declarations
-from cluster.machine.access.api_keys import Keys, Openings
-from cluster.machine.access.payload_encryption_keys import PayloadKeys
-from cluster.machine.access.secrets import Secrets
-from cluster.machine.access.tenant_records import TenantRecords
-from cluster.machine.access.tenant_task_names import tenant_task_name
-from cluster.machine.access.tenants import Tenants
-from cluster.machine.access.trusted_sso_issuers import SignOns
-from cluster.machine.alerts.channels import Channels
-from cluster.machine.alerts.table import Alerts, Incidents
-from cluster.machine.applications.own_calls import OwnCalls
-from cluster.machine.applications.tables import Applications, Versions
-from cluster.machine.audit.deleted_definitions import AuditDefinitions
-from cluster.machine.audit.trail import Audit, AuditShares
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
-from cluster.machine.base.reducer_registry import AnyTable, sized_view
-from cluster.machine.base.schedule_timing_types import TimingPlan
-from cluster.machine.broker_records import BrokerRecords
-from cluster.machine.calendars import Calendars
-from cluster.machine.cell_split_table import Splits
-from cluster.machine.durable.child_call_table import Callers
-from cluster.machine.durable.declarations import Declarations
-from cluster.machine.durable.failed_steps import FailedSteps
-from cluster.machine.durable.lock_holders import LockHolders
-from cluster.machine.durable.loose_ends import LooseEnds
-from cluster.machine.durable.questions import Questions
-from cluster.machine.durable.shared_locks import SharedLocks
-from cluster.machine.durable.table import Functions, PastEvents
-from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.checkpoints import Checkpoints
-from cluster.machine.jobs.dead_letter_table import DeadLetters
-from cluster.machine.jobs.description_and_metadata import JobNotes
-from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
-from cluster.machine.jobs.keys.key_table import KeyRecord, KeyTable, UniqueRecord
-from cluster.machine.jobs.keys.limit_key_table import JobKeys
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, UNIQUE
-from cluster.machine.jobs.links.notify_dependents_of_job_end import WatcherIndex
-from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
-from cluster.machine.jobs.lock_queues import LockQueues
-from cluster.machine.jobs.per_job_cost_totals import Spending
-from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, TaskRow, copy_row
-from cluster.machine.jobs.storage.table import JobEntry, JobTable, single_jobs
-from cluster.machine.limits.budget_tables import BudgetPeriods, BudgetSpending
-from cluster.machine.limits.circuit_breakers import Breakers
-from cluster.machine.limits.declared_limits import DeclaredLimits
-from cluster.machine.limits.lowered_limits import LoweredLimits
-from cluster.machine.limits.rate_limiters import RateLimiters
-from cluster.machine.limits.table import Limits
-from cluster.machine.locks import Locks
-from cluster.machine.mailboxes.table import Mailboxes
-from cluster.machine.published_event_table import Events, HandledEvents
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, Controls
+from cluster.machine.base.table_protocols import AnyTable, sized_view
 from cluster.machine.resource_types import RESOURCE_TYPES
-from cluster.machine.schedules.ledger import Ledgers
-from cluster.machine.schedules.runs_by_occurrence import RunIndex
-from cluster.machine.schedules.side_tables import (
+from cluster.machine.stored.access.tables import Keys, Openings, Secrets, SignOns
+from cluster.machine.stored.alerts.tables import Alerts, Channels, Incidents
+from cluster.machine.stored.applications.tables import Applications, OwnCalls, Versions
+from cluster.machine.stored.audit.tables import Audit, AuditDefinitions, AuditShares
+from cluster.machine.stored.broker.tables import BrokerRecords
+from cluster.machine.stored.declared_limits.index import DeclaredLimits
+from cluster.machine.stored.durable.tables.child_calls import Callers
+from cluster.machine.stored.durable.tables.declarations import Declarations
+from cluster.machine.stored.durable.tables.event_backlogs import Backlogs
+from cluster.machine.stored.durable.tables.failed_steps import FailedSteps
+from cluster.machine.stored.durable.tables.functions import Functions, PastEvents
+from cluster.machine.stored.durable.tables.loose_ends import LooseEnds
+from cluster.machine.stored.durable.tables.questions import Questions
+from cluster.machine.stored.hooks.tables import Events, HandledEvents
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import REQUEST, UNIQUE, JobSpec
+from cluster.machine.stored.jobs.storage.rows import (
+    Job,
+    JobExtra,
+    QueueRow,
+    SpecRow,
+    TaskRow,
+    copy_row,
+)
+from cluster.machine.stored.jobs.storage.table import JobEntry, JobTable, single_jobs
+from cluster.machine.stored.jobs.tables.checkpoints import Checkpoints
+from cluster.machine.stored.jobs.tables.cost_totals import Spending
+from cluster.machine.stored.jobs.tables.dead_letters import DeadLetters
+from cluster.machine.stored.jobs.tables.keys import KeyRecord, KeyTable, UniqueRecord
+from cluster.machine.stored.jobs.tables.limit_keys import JobKeys
+from cluster.machine.stored.jobs.tables.links import CallbackTable, DependentTable
+from cluster.machine.stored.jobs.tables.notes import JobNotes
+from cluster.machine.stored.jobs.tables.stopping_jobs import StoppingJobs
+from cluster.machine.stored.jobs.tables.watchers import WatcherIndex
+from cluster.machine.stored.limits.tables.budgets import BudgetPeriods, BudgetSpending
+from cluster.machine.stored.limits.tables.circuit_breakers import Breakers
+from cluster.machine.stored.limits.tables.limits import Limits
+from cluster.machine.stored.limits.tables.lowered_limits import LoweredLimits
+from cluster.machine.stored.limits.tables.rate_limiters import RateLimiters
+from cluster.machine.stored.locks.tables.lock_holders import LockHolders
+from cluster.machine.stored.locks.tables.lock_queues import LockQueues
+from cluster.machine.stored.locks.tables.locks import Locks
+from cluster.machine.stored.locks.tables.shared_locks import SharedLocks
+from cluster.machine.stored.mailboxes.tables import Mailboxes
+from cluster.machine.stored.queues.rows import NOTIFICATION_LANE
+from cluster.machine.stored.queues.tables import Controls
+from cluster.machine.stored.schedules.tables.calendars import Calendars
+from cluster.machine.stored.schedules.tables.ledgers import Ledgers
+from cluster.machine.stored.schedules.tables.runs_by_occurrence import RunIndex
+from cluster.machine.stored.schedules.tables.side_tables import (
     OutdatedRuns,
     ScheduleLinkTable,
     ScheduleWorkflowTable,
 )
-from cluster.machine.shared_value_types import JobChanges, JobSpec, ScheduleEvent
-from cluster.machine.undo.log import UndoLog
-from cluster.machine.workers.table import Workers
-from cluster.machine.workflows.item_results import ItemResults
-from cluster.machine.workflows.table import WorkflowTable
-from cluster.timerwheel import Timer
+from cluster.machine.stored.splits.tables import Splits
+from cluster.machine.stored.tasks import tables as tasks_tables
+from cluster.machine.stored.tenants.tables import PayloadKeys, TenantRecords, Tenants
+from cluster.machine.stored.tenants.task_names import tenant_task_name
+from cluster.machine.stored.undo.tables import UndoLog
+from cluster.machine.stored.workers.tables.workers import Workers
+from cluster.machine.stored.workflows.tables.item_results import ItemResults
+from cluster.machine.stored.workflows.tables.workflows import WorkflowTable
 from cluster.utils.auto_slots import AutoSlots
 
 __all__ = [  # re-exported, so that other modules need not know the storage package
@@ -93,7 +90,6 @@ __all__ = [  # re-exported, so that other modules need not know the storage pack
     "copy_row",
     "single_jobs",
 ]
-
 
 # This order determines the sections of snapshots and the counts in digests. Other tables follow by
 # level and name, so a new table needs no entry here. Renaming its class must not change the order.
@@ -122,144 +118,6 @@ INDEPENDENT_TABLE_CLASSES = [
 _FIRST_LEVELS = [_LEVELS[kind] for kind in TABLE_CLASSES]
 
 QUEUES_IDLE_MAX = 1_000  # idle queues stay listed, but one-off names must not accumulate
-
-
-class ManualRun(Struct, array_like=True, frozen=True, gc=False):
-    """A manually triggered run of a schedule that has not started yet."""
-
-    nominal_ms: int
-    changes: JobChanges
-
-
-SKIPS_MAX = 1_000
-
-
-class BackfillRuns(Struct, array_like=True, gc=False):
-    """The options of a backfill from level 12 on, and the outcomes of its runs. `starts`
-    maps the nominal times that have not started to the starts of their data intervals."""
-
-    first_ms: int
-    last_ms: int
-    starts: dict[int, int]
-    max_parallel: int = 0  # 0: the backfill's overlap policy decides
-    newest_first: bool = False
-    skip_succeeded: bool = False
-    active: dict[int, None] = {}  # the ids of the runs that have not ended
-    succeeded: int = 0
-    failed: int = 0
-    cancelled: int = 0
-    is_stopped: bool = False
-    timezone: str = ""  # the schedule's zone when the backfill began, which all its runs get
-    skips: dict[int, str] = {}  # the reasons for the first SKIPS_MAX skipped nominal times
-
-    def count_end(self, run_id: int, outcome: int) -> None:
-        """Count the end of a run, if it is an active run of this backfill."""
-        if run_id not in self.active:
-            return
-        del self.active[run_id]
-        if outcome == lifecycle.COMPLETED:
-            self.succeeded += 1
-        elif outcome == lifecycle.FAILED:
-            self.failed += 1
-        else:
-            self.cancelled += 1
-
-
-class Backfill(Struct, gc=False):
-    """A backfill of a schedule's past occurrences. Each tick takes occurrences from `waiting`.
-    Those in `buffer` were taken and wait for a run to end. `finished_ms` is 0 while the backfill is
-    active."""
-
-    id: int
-    overlap: str
-    per_minute: int
-    note: str
-    created_ms: int
-    total: int
-    waiting: array[int]
-    buffer: array[int]
-    launched: int = 0
-    skipped: int = 0
-    finished_ms: int = 0
-    next_ms: int = 0  # the next tick
-    timer: Timer | None = None
-    runs: BackfillRuns | None = None
-
-    @property
-    def max_parallel(self) -> int:
-        return 0 if self.runs is None else self.runs.max_parallel
-
-    def count_skip(self, nominal_ms: int, reason: str) -> None:
-        self.skipped += 1
-        if self.runs is not None and len(self.runs.skips) < SKIPS_MAX:
-            self.runs.skips[nominal_ms] = reason
-
-
-class Waiting(Struct, gc=False):
-    """The runs that a schedule cannot start yet: late, buffered, manual and backfilled ones."""
-
-    late: array[int]
-    buffer: array[int]
-    manual: list[ManualRun]
-    backfills: dict[int, Backfill]
-
-
-def nominal_times(values: Iterable[int] = ()) -> array[int]:
-    """Return nominal times as a compact array, because thousands of schedules may each have
-    many."""
-    return array("q", values)
-
-
-def new_waiting() -> Waiting:
-    return Waiting(nominal_times(), nominal_times(), [], {})
-
-
-class ScheduleRow(Struct, gc=False):
-    """A schedule. `next_fire_ms` is when the next occurrence is due, or 0 if there is none or
-    the schedule is paused. `next_nominal_ms` is the planned time that identifies that
-    occurrence.
-
-    Every occurrence up to `accounted_ms` was launched or recorded as not run. `version` grows
-    with each new definition. A schedule with a fire time and no timer is due: see
-    `State.due_schedules`.
-    """
-
-    id: str
-    spec: JobSpec
-    payload: bytes
-    cron: str
-    every_ms: int
-    next_fire_ms: int
-    created_ms: int
-    queue_timeout_ms: int = 0
-    total_timeout_ms: int = 0
-    paused: bool = False
-    note: str = ""
-    last_fire_ms: int = 0
-    last_job_id: int = 0
-    run_count: int = 0
-    skipped_count: int = 0
-    timer: Timer | None = None
-    plan: TimingPlan = TimingPlan(())
-    overlap: str = "allow_all"
-    max_executions: int = 0
-    executions: int = 0  # launched by plan, on time or late
-    version: int = 1
-    changed_ms: int = 0
-    ended: str = ""  # the reason why the schedule has ended
-    next_nominal_ms: int = 0
-    last_nominal_ms: int = 0
-    accounted_ms: int = 0
-    next_backfill_id: int = 1
-    waiting: Waiting | None = None
-    recent: array[int] | None = None  # the outcomes of the latest runs
-    events: list[ScheduleEvent] | None = None
-    # Pairs of first and last nominal time that already ran while the clock was ahead.
-    ran_ahead: array[int] | None = None
-    # The starts of the data intervals of late, buffered and manual runs, by nominal time.
-    starts: dict[int, int] | None = None
-    # The time zones of those of these runs that were planned before the schedule's zone changed.
-    zones: dict[int, str] | None = None
 
 
 class Totals(Struct, gc=False):
@@ -369,7 +227,7 @@ class Tables(metaclass=AutoSlots):
         self.lowered_limits.limits = self.limits
         self.budget_periods = self[BudgetPeriods]
         self.budget_spending = self[BudgetSpending]
-        self.task_declarations = self[task_declarations.Declarations]
+        self.task_declarations = self[tasks_tables.Declarations]
         self.declared_limits = DeclaredLimits(self)
         for source in (self.task_declarations, self[Applications], self[Versions], self.workers):
             source.changed = self.declared_limits.changed

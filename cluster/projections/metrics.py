@@ -26,8 +26,8 @@ lazy from prometheus_client.process_collector import ProcessCollector
 
 from cluster.machine import views
 from cluster.machine.effects import Effects, EndedJobs
-from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
 from cluster.projections import queue_activity
 from cluster.projections.queue_activity import QueueActivity
 

@@ -10,9 +10,9 @@ from operator import add
 import msgspec
 
 from cluster.machine.effects import Effects, WorkerDeparture
-from cluster.machine.jobs import lifecycle
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.queues.rows import NOTIFICATION_LANE
 
 MINUTE_MS = 60_000
 WINDOW_MINUTES_MAX = 60  # the longest window of an alert

@@ -8,9 +8,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple, Protocol
 
 from cluster.machine.effects import Effects, EffectsListener
-from cluster.machine.limits.table import Limit, LimitSubject
-from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.state import State
+from cluster.machine.stored.limits.rows import Limit, LimitSubject
+from cluster.machine.stored.queues.rows import Control
 
 PAUSE_INTERVALS_MAX = 1_000  # the newest intervals are kept
 

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable
 from msgspec import Struct
 
 from cluster.machine.state import State
+from cluster.machine.stored.workers.rows import WorkerRow
 from cluster.machine.tables import QueueRow
-from cluster.machine.workers.table import WorkerRow
 
 
 class QueueActivity(Struct, gc=False):

@@ -8,13 +8,12 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from cluster.machine.applications.tables import application_of
 from cluster.machine.effects import Effects, WorkerDeparture
-from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workers.attempt_cost import has_preemptible_label
-from cluster.machine.workers.remembered_pools import POOL_LABEL
-from cluster.machine.workers.table import WorkerRow
+from cluster.machine.stored.applications.rows import application_of
+from cluster.machine.stored.jobs.attempt_cost import has_preemptible_label
+from cluster.machine.stored.workers.rows import WorkerRow, WorkerSpec
+from cluster.machine.stored.workers.tables.remembered_pools import POOL_LABEL
 from quorate.wire.applications import VERSION_LABEL
 
 SILENT_KEPT_MS = 3_600_000  # A machine that was switched off for good is never replaced.

@@ -19,7 +19,7 @@ from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.backup import BackupError
 from cluster.consensus import ConsensusStartError
 from cluster.consensus.members.regions_and_generations import FailoverRecord
-from cluster.machine.imports.commands import Item, StoredJob, StoredMessage, StoredWorkflow
+from cluster.machine.stored.imports.commands import Item, StoredJob, StoredMessage, StoredWorkflow
 from cluster.raft_state import RaftState
 from cluster.recovery import export
 from cluster.recovery.copies import copies

@@ -4,11 +4,12 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
-from cluster.machine.imports.commands import Item, StoredJob, StoredMessage, StoredWorkflow
-from cluster.machine.imports.receipts import KEPT_MS
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.checkpoints import checkpoint_of
-from cluster.machine.jobs.storage.submit_commands import IN_ORDER_POLICIES, ON_CONFLICT_AFTER
+from cluster.machine.reducers.imports.receipts import KEPT_MS
+from cluster.machine.reducers.jobs.checkpoints import checkpoint_of
+from cluster.machine.stored.imports.commands import Item, StoredJob, StoredMessage, StoredWorkflow
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import IN_ORDER_POLICIES
+from cluster.machine.stored.jobs.rows import ON_CONFLICT_AFTER
 from cluster.recovery.export import Request
 from cluster.recovery.tail import Tail
 from quorate.wire.lost_work import Copy, copy_request_key, export_key

@@ -10,16 +10,13 @@ from typing import Any, cast
 
 from msgspec import Raw
 
-from cluster.machine.imports.commands import StoredJob, StoredMessage, StoredWorkflow
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage.submit_commands import (
-    IN_ORDER_POLICIES,
-    ON_CONFLICT_CACHE,
-    ON_CONFLICT_REJECT,
-)
 from cluster.machine.state import State
+from cluster.machine.stored.imports.commands import StoredJob, StoredMessage, StoredWorkflow
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import IN_ORDER_POLICIES
+from cluster.machine.stored.jobs.rows import ON_CONFLICT_CACHE, ON_CONFLICT_REJECT
+from cluster.machine.stored.workflows.commands import SubmitDatedWorkflow
 from cluster.machine.tables import JobExtra
-from cluster.machine.workflows.commands import SubmitDatedWorkflow
 from cluster.recovery.tail import Creation
 from cluster.services.base.times import time_text
 from cluster.services.jobs.job_options import StoredOptions, request_fields, to_seconds

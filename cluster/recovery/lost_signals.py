@@ -9,8 +9,8 @@ from typing import Any
 
 from msgspec import Raw
 
-from cluster.machine import cells
-from cluster.machine.imports.commands import LostEvent, Signal
+from cluster.machine.reducers.cells import directory
+from cluster.machine.stored.imports.commands import LostEvent, Signal
 from cluster.recovery.tail import Tail
 from cluster.services.base.times import time_text
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD
@@ -23,8 +23,8 @@ WOULD_REPEAT = (
 
 def signals_of(tail: Tail) -> list[Signal]:
     """Return the signals, without those of tenants that a split has moved to another cell."""
-    here = (None, cells.own_cell(tail.state))
-    return [each for each in tail.signals if cells.owner_of(tail.state, each.name) in here]
+    here = (None, directory.own_cell(tail.state))
+    return [each for each in tail.signals if directory.owner_of(tail.state, each.name) in here]
 
 
 def importable_signals(tail: Tail) -> list[Signal]:

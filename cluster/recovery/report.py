@@ -6,10 +6,10 @@ An entry has a `reason` if it cannot be recovered in full.
 from typing import Any
 
 from cluster.machine.base.feature_levels import LEVEL_13
-from cluster.machine.imports.commands import Item, StoredJob, StoredMessage, StoredWorkflow
-from cluster.machine.jobs import lifecycle
+from cluster.machine.reducers.workflows import views
+from cluster.machine.stored.imports.commands import Item, StoredJob, StoredMessage, StoredWorkflow
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.tables import Job
-from cluster.machine.workflows import views
 from cluster.recovery.tail import Tail
 from cluster.services.base.times import time_text
 

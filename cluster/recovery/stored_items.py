@@ -8,10 +8,16 @@ from zlib import crc32
 
 from msgspec.structs import asdict, replace
 
-from cluster.machine import cells, views
+from cluster.machine import views
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.durable.step_journal import Function
-from cluster.machine.imports.commands import (
+from cluster.machine.reducers.cells import directory
+from cluster.machine.reducers.imports.decisions import key_owner
+from cluster.machine.reducers.jobs.checkpoints import checkpoint_of
+from cluster.machine.reducers.jobs.ending.side_data_for_history import needs_of
+from cluster.machine.reducers.locks.retention import holder_to_recover
+from cluster.machine.reducers.splits.cross_tenant_references import queue_of
+from cluster.machine.stored.durable.rows import Function
+from cluster.machine.stored.imports.commands import (
     ITEMS_MAX,
     ImportLost,
     ImportSignals,
@@ -22,19 +28,13 @@ from cluster.machine.imports.commands import (
     StoredMessage,
     StoredWorkflow,
 )
-from cluster.machine.imports.reducer import key_owner
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.checkpoints import checkpoint_of
-from cluster.machine.jobs.dead_letters import DeadJob, encode_dead_letters
-from cluster.machine.jobs.ending.side_data_for_history import needs_of
-from cluster.machine.jobs.links.commands import Needs
-from cluster.machine.jobs.links.tables import CALLBACKS
-from cluster.machine.jobs.lock_retention import holder_to_recover
-from cluster.machine.jobs.storage.submit_commands import IN_ORDER_POLICIES
-from cluster.machine.shared_value_types import Attempt
-from cluster.machine.splitting.cross_tenant_references import queue_of
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import IN_ORDER_POLICIES
+from cluster.machine.stored.jobs.dead_letter_rows import DeadJob, encode_dead_letters
+from cluster.machine.stored.jobs.rows import Attempt, Needs
+from cluster.machine.stored.jobs.tables.links import CALLBACKS
+from cluster.machine.stored.workflows.rows import RUNNING, Step, Workflow
 from cluster.machine.tables import Job, JobExtra
-from cluster.machine.workflows.table import RUNNING, Step, Workflow
 from cluster.recovery.lost_signals import importable_signals
 from cluster.recovery.tail import Tail
 from cluster.services.nodes.lost_work_import import Source
@@ -80,8 +80,8 @@ def stored_items(tail: Tail, *, with_finished: bool) -> list[Item]:
                     own = {*item.other_keys}
                     item.overwritten = [each for each in tail.submissions[key] if each[0] in own]
     # If a split in the tail has moved a tenant, the new cell has all of its work.
-    here = (None, cells.own_cell(state))
-    kept = (item for item in items if cells.owner_of(state, item.origin.queue) in here)
+    here = (None, directory.own_cell(state))
+    kept = (item for item in items if directory.owner_of(state, item.origin.queue) in here)
     return sorted(kept, key=_import_order)
 
 

@@ -8,12 +8,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from cluster.machine.access.tenant_records import NO_TENANT
-from cluster.machine.access.views import is_tenant
 from cluster.machine.apply import apply
-from cluster.machine.audit.trail import Signed
-from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.command_results import (
+from cluster.machine.base.command_results import (
     EventAlreadyDelivered,
     PerJobCodes,
     Rejected,
@@ -22,13 +18,19 @@ from cluster.machine.command_results import (
     Submitted,
     SubmittedEach,
 )
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.commands import Batch, decode_command
-from cluster.machine.durable.child_call_table import CALLS
-from cluster.machine.durable.questions import AnswerQuestion
-from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Call, Function, Save
-from cluster.machine.durable.table import PastEvents
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.imports.commands import (
+from cluster.machine.reducers.imports.decisions import key_owner
+from cluster.machine.reducers.tenants.views import is_tenant
+from cluster.machine.state import State
+from cluster.machine.stored.audit.commands import Signed
+from cluster.machine.stored.durable.commands import AdvanceFunctions, AnswerQuestion, Call, Save
+from cluster.machine.stored.durable.rows import COMPLETED, Function
+from cluster.machine.stored.durable.tables.child_calls import CALLS
+from cluster.machine.stored.durable.tables.functions import PastEvents
+from cluster.machine.stored.hooks.commands import PublishEvent, SendEvent
+from cluster.machine.stored.imports.commands import (
     Imported,
     ImportLost,
     ImportSignals,
@@ -39,20 +41,15 @@ from cluster.machine.imports.commands import (
     StoredJob,
     StoredMessage,
 )
-from cluster.machine.imports.reducer import key_owner
-from cluster.machine.jobs.keys.key_table import KeyRecord
-from cluster.machine.jobs.storage.submit_commands import (
-    ON_CONFLICT_AFTER,
-    ON_CONFLICT_REPLACE,
-    SUPERSEDING_POLICIES,
-    JobGroup,
-)
-from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.published_event_table import PublishEvent, SendEvent
-from cluster.machine.state import State
+from cluster.machine.stored.jobs.commands import SUPERSEDING_POLICIES
+from cluster.machine.stored.jobs.rows import ON_CONFLICT_AFTER, ON_CONFLICT_REPLACE, JobGroup
+from cluster.machine.stored.jobs.tables.keys import KeyRecord
+from cluster.machine.stored.mailboxes.commands import SendMessage
+from cluster.machine.stored.tenants.tables import NO_TENANT
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import Workflow
+from cluster.machine.stored.workflows.tables.workflows import WORKFLOWS
 from cluster.machine.tables import Job
-from cluster.machine.workflows.commands import SubmitWorkflow
-from cluster.machine.workflows.table import WORKFLOWS, Workflow
 from cluster.recovery.command_kinds import RECOVERED, ROUTINE
 from cluster.services.jobs.submission import submitted_ids
 

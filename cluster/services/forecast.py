@@ -24,7 +24,7 @@ from cluster.insight.forecast.results_and_slot_search import (
     RunResult,
 )
 from cluster.insight.forecast.worker_pools import CallerVisibility, RequestedSize, UnknownPoolError
-from cluster.machine.access.tenant_task_names import qualified_task_name
+from cluster.machine.stored.tenants.task_names import qualified_task_name
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import ProblemError

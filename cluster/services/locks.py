@@ -7,9 +7,10 @@ from msgspec import Meta
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine import locks as views
-from cluster.machine.command_results import LockResult, Rejected
-from cluster.machine.locks import AcquireLock, Holder, Lock, ReleaseLock, RenewLock, SizeLock
+from cluster.machine.base.command_results import LockResult, Rejected
+from cluster.machine.reducers.locks import views
+from cluster.machine.stored.locks.commands import AcquireLock, ReleaseLock, RenewLock, SizeLock
+from cluster.machine.stored.locks.rows import Holder, Lock
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant

@@ -13,20 +13,24 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.access.views import has_tenants
+from cluster.machine.base.command_results import Rejected, Result, Submitted
 from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.tenant_row_quotas import table_full_message
-from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_prior_result
-from cluster.machine.jobs.links.commands import LinkedGroup
-from cluster.machine.jobs.stable_encoding import encode_stable
-from cluster.machine.mailboxes import table as limits
-from cluster.machine.mailboxes.delivery import addressee, is_receive, recipient, state_signal
-from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.senders_job import SendersJob
-from cluster.machine.mailboxes.table import TOPIC_PREFIX, Mailbox, Message, Published
+from cluster.machine.reducers.jobs.keys.unique_and_idempotency_keys import find_prior_result
+from cluster.machine.reducers.mailboxes.delivery import (
+    addressee,
+    is_receive,
+    recipient,
+    state_signal,
+)
+from cluster.machine.reducers.tenants.views import has_tenants
+from cluster.machine.stored.jobs.rows import KeySet, LinkedGroup
+from cluster.machine.stored.mailboxes import tables as limits
+from cluster.machine.stored.mailboxes.commands import SendMessage
+from cluster.machine.stored.mailboxes.rows import Mailbox, Message, Published, SendersJob
+from cluster.machine.stored.mailboxes.tables import TOPIC_PREFIX
+from cluster.machine.stored.stable_encoding import encode_stable
 from cluster.services.access.finished_jobs import queue_of_finished
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import require_queue_access

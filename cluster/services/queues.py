@@ -12,15 +12,13 @@ from msgspec import UNSET, Meta, UnsetType
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.base import pagination as pages
 from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.commands import CancelJobs
-from cluster.machine.limits.table import Limit, LimitSubject, rate_text
-from cluster.machine.queue_and_task_controls import (
-    ALL_QUEUES,
-    ControlKind,
-    SetControl,
-)
+from cluster.machine.reducers import pagination as pages
+from cluster.machine.stored.limits.rows import Limit, LimitSubject
+from cluster.machine.stored.limits.tables.limits import rate_text
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.queues.rows import ALL_QUEUES, ControlKind
 from cluster.machine.views import JobFilter
 from cluster.policy.queue_windows import closed_until_ms
 from cluster.projections import queue_activity

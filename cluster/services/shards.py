@@ -5,9 +5,10 @@ from typing import Annotated
 from msgspec import Meta
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine import cells
-from cluster.machine.shards import ShardMaps
+from cluster.machine.reducers.cells import directory as cells
 from cluster.machine.state import State
+from cluster.machine.stored.cells.rows import Cell
+from cluster.machine.stored.shards.tables import ShardMaps
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.parameters import ReadQuery
 from cluster.services.jobs.declared_task_defaults import tenant_and_queue
@@ -30,7 +31,7 @@ def map_view(state: State) -> ShardMapView:
     parents = {each.parent for each in directory.rows()}
     views = []
     for position, name in enumerate(row.cells):
-        cell = directory.find(name) or cells.Cell(name, 0)
+        cell = directory.find(name) or Cell(name, 0)
         buckets = row.buckets.count(position)
         views.append(ShardCellView(name, cell.number, cell.urls, buckets, name in parents))
     return ShardMapView(row.key, row.version, tuple(views), tuple(row.buckets))

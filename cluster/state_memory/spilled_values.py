@@ -10,11 +10,14 @@ from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdText
-from cluster.machine.jobs.checkpoints import Checkpoint
-from cluster.machine.jobs.dead_letters import DeadJob, Failure
-from cluster.machine.jobs.storage.rows import Job, SpecRow, shared_number
-from cluster.machine.jobs.storage.snapshot_columns import ExtraRow, decode_job_extra, extra_row
-from cluster.machine.shared_value_types import Attempt, JobSpec, text_length
+from cluster.machine.stored.jobs.dead_letter_rows import DeadJob, Failure
+from cluster.machine.stored.jobs.rows import Attempt, Checkpoint, JobSpec, text_length
+from cluster.machine.stored.jobs.storage.rows import Job, SpecRow, shared_number
+from cluster.machine.stored.jobs.storage.snapshot_columns import (
+    ExtraRow,
+    decode_job_extra,
+    extra_row,
+)
 from cluster.utils.fast_zlib import compress, decompress
 from cluster.utils.scratch_files import SpilledBytes, hide_from_collector
 

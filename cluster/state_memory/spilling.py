@@ -34,11 +34,11 @@ from msgspec.structs import force_setattr, replace
 from cluster.machine.base.cold_values import ColdField, WarmRows
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.cold_fields import all_fields, take_warm_fields
-from cluster.machine.durable.step_journal import Record
-from cluster.machine.jobs.dead_letter_table import LetterPlace, packing_work
-from cluster.machine.jobs.storage.cold_fields import open_slices
-from cluster.machine.shared_value_types import text_length
+from cluster.machine.reducers.jobs.storage.cold_fields import open_slices
 from cluster.machine.state import State
+from cluster.machine.stored.durable.rows import Record
+from cluster.machine.stored.jobs.rows import text_length
+from cluster.machine.stored.jobs.tables.dead_letters import LetterPlace, packing_work
 from cluster.state_memory.spilled_values import (
     VALUE_BYTES_MIN,
     SpilledAttempts,

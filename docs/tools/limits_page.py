@@ -47,7 +47,7 @@ Limit keys of a job | | wire.parsing.size_limits.KEYS_MAX
 Lock places that a job takes | | wire.parsing.size_limits.LOCKS_MAX
 Worker labels that a job requires | | wire.parsing.size_limits.WANTS_MAX
 Checkpoint of a job | bytes | wire.parsing.size_limits.CHECKPOINT_BYTES_MAX
-Checkpoints of all unfinished jobs together | bytes | machine.jobs.checkpoints.TOTAL_BYTES_MAX
+Checkpoints of all unfinished jobs together | bytes | machine.stored.jobs.tables.checkpoints.TOTAL_BYTES_MAX
 Duration of an attempt, if the job sets no timeout | seconds | job_timeout_seconds
 Delay that `RetryLater` can request | seconds | quorate.errors.RETRY_LATER_SECONDS_MAX
 Pending jobs in one queue | | queue_jobs_max
@@ -55,11 +55,11 @@ Pending jobs in one queue | | queue_jobs_max
 ## Retention
 Finished jobs | days | history_retention_days
 Idempotency keys | seconds | idempotency_ttl_seconds
-Recorded attempts of a job | | machine.jobs.ending.failed_attempts.ATTEMPTS_KEPT_MAX
-Logs of all attempts | characters | machine.jobs.ending.failed_attempts.LOG_CHARACTERS_KEPT_MAX
-Finished workflows | | machine.workflows.table.KEPT_MAX
-Entries in the audit trail | | machine.audit.trail.ENTRIES_MAX
-Versions of a template, besides tagged and active ones | | machine.templates.VERSIONS_MAX
+Recorded attempts of a job | | machine.reducers.attempts.failed_attempts.ATTEMPTS_KEPT_MAX
+Logs of all attempts | characters | machine.reducers.attempts.failed_attempts.LOG_CHARACTERS_KEPT_MAX
+Finished workflows | | machine.stored.workflows.tables.workflows.KEPT_MAX
+Entries in the audit trail | | machine.stored.audit.tables.ENTRIES_MAX
+Versions of a template, besides tagged and active ones | | machine.reducers.templates.versions.VERSIONS_MAX
 
 ## Durable functions
 Steps and waits of a job | | wire.durable.STEPS_MAX
@@ -67,19 +67,19 @@ Name of a step | bytes | wire.durable.NAME_BYTES_MAX
 Result of one step | bytes | wire.durable.STEP_BYTES_MAX
 Step results of one job | bytes | wire.durable.JOB_BYTES_MAX
 Step results of all jobs | MiB | step_results_max_mb
-Part of those results that is kept in memory | bytes | machine.durable.table.BYTES_MAX
+Part of those results that is kept in memory | bytes | machine.stored.durable.tables.functions.BYTES_MAX
 Duration of one wait | seconds | wire.durable.WAIT_SECONDS_MAX
-Event names in one wait | | machine.durable.step_journal.EVENTS_MAX
+Event names in one wait | | machine.stored.durable.rows.EVENTS_MAX
 Text of a question | characters | wire.questions.TEXT_CHARACTERS_MAX
 Answer to a question | bytes | wire.questions.ANSWER_BYTES_MAX
 
 ## Mailboxes and streams
 Message, reply or published value | bytes | wire.mailboxes.VALUE_BYTES_MAX
 Topics in one `receive` | | wire.mailboxes.TOPICS_MAX
-Unread messages in a mailbox | | machine.mailboxes.table.UNREAD_MAX
-Published names of a job | | machine.mailboxes.table.STATE_NAMES_MAX
-One mailbox | bytes | machine.mailboxes.table.MAILBOX_BYTES_MAX
-Mailboxes of all live jobs and dead letters | bytes | machine.mailboxes.table.BYTES_MAX
+Unread messages in a mailbox | | machine.stored.mailboxes.tables.UNREAD_MAX
+Published names of a job | | machine.stored.mailboxes.tables.STATE_NAMES_MAX
+One mailbox | bytes | machine.stored.mailboxes.tables.MAILBOX_BYTES_MAX
+Mailboxes of all live jobs and dead letters | bytes | machine.stored.mailboxes.tables.BYTES_MAX
 One stream chunk, as JSON | bytes | quorate.application.durable.stream_chunks.CHUNK_BYTES_MAX
 Stream chunks kept for one job | bytes | cluster.actors.workers.stream_chunks.JOB_BYTES_MAX
 
@@ -87,13 +87,13 @@ Stream chunks kept for one job | bytes | cluster.actors.workers.stream_chunks.JO
 Steps of a workflow, including nested workflows | | wire.parsing.size_limits.STEPS_MAX
 Dependencies between the steps of a workflow | | services.workflows.validate_and_plan_steps.EDGES_MAX
 Runs in one rerun of a range of dates | | services.reruns.steps.RUNS_MAX
-Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
-Results of one fan-out | bytes | machine.workflows.item_results.STEP_BYTES_MAX
-Jobs of one step at a time | | machine.workflows.advancing.UNFINISHED_ITEMS_MAX
+Items in one fan-out | | machine.reducers.workflows.step_readiness.ITEMS_MAX
+Results of one fan-out | bytes | machine.stored.workflows.tables.item_results.STEP_BYTES_MAX
+Jobs of one step at a time | | machine.reducers.workflows.advancing.UNFINISHED_ITEMS_MAX
 Result that is passed to a later step | bytes | services.jobs.output_limits.CONSUMED_OUTPUT_BYTES_MAX
 Name of an event | characters | wire.parsing.job_fields.LABEL_CHARACTERS_MAX
 Time to live of an event | seconds | wire.events.TTL_SECONDS_MAX
-Event names that are stored at a time | | machine.published_event_table.EVENTS_MAX
+Event names that are stored at a time | | machine.stored.hooks.tables.EVENTS_MAX
 
 ## Schedules and calendars
 Cron expression | characters | wire.parsing.cron.fields.EXPRESSION_CHARACTERS_MAX
@@ -104,19 +104,19 @@ Blackout periods of a schedule | | wire.parsing.schedule_fields.BLACKOUTS_MAX
 Calendars of a schedule | | wire.parsing.schedule_fields.CALENDARS_MAX
 Highest value of `catchup_max_runs` | | wire.parsing.schedule_fields.CATCHUP_RUNS_MAX
 Highest value of `keep_runs` | | wire.parsing.schedule_fields.KEEP_RUNS_MAX
-Intervals of all schedules with `keep_runs` | | machine.schedules.ledger.INTERVALS_MAX
-Intervals in the ledger of any other schedule | | machine.schedules.ledger.DEFAULT_MAX
-Upstream schedules and steps that one run records | | machine.schedules.ledger.INPUTS_MAX
+Intervals of all schedules with `keep_runs` | | machine.reducers.ledgers.capacity.INTERVALS_MAX
+Intervals in the ledger of any other schedule | | machine.stored.schedules.tables.ledgers.DEFAULT_MAX
+Upstream schedules and steps that one run records | | machine.stored.schedules.rows.INPUTS_MAX
 Highest `max_parallel` of a backfill | | wire.schedules.PARALLEL_MAX
 Runs in one backfill | | services.schedules.trigger_and_backfill.BACKFILL_RUNS_MAX
-Unfinished backfills of a schedule | | machine.schedules.start_and_stop_backfills.OPEN_MAX
+Unfinished backfills of a schedule | | machine.reducers.schedules.start_and_stop_backfills.OPEN_MAX
 Days in a calendar | | wire.calendars.DAYS_MAX
 
 ## Locks, templates and secrets
 Name of a lock | characters | wire.parsing.job_fields.LABEL_CHARACTERS_MAX
 Time to live of a lock between renewals | seconds | wire.locks.TTL_SECONDS_MAX
 Places in a lock (semaphore) | | wire.locks.PLACES_MAX
-Waiters for one lock | | machine.locks.WAITERS_MAX
+Waiters for one lock | | machine.stored.locks.tables.locks.WAITERS_MAX
 Content of a template | bytes | wire.template_parameters.CONTENT_BYTES_MAX
 Parameters of a template | | wire.template_parameters.PARAMETERS_MAX
 Value of a secret | bytes | wire.parsing.stored_secret_references.SECRET_BYTES_MAX
@@ -125,11 +125,11 @@ Tasks that a secret is bound to | | wire.parsing.stored_secret_references.BOUND_
 ## Applications
 Manifest of a version | bytes | wire.applications.MANIFEST_BYTES_MAX
 Schedules, rules, templates or workflows in a manifest | | wire.applications.DECLARATIONS_MAX
-Manifests of all applications | bytes | machine.applications.tables.BYTES_MAX
+Manifests of all applications | bytes | machine.stored.applications.tables.BYTES_MAX
 Unused versions, besides one per recent release and those of the current release's pools | | \
-machine.applications.tables.IDLE_VERSIONS_MAX
-Newest served queues with a version's task defaults | | machine.applications.reducers.QUEUES_MAX
-Past workers whose version is remembered | | machine.applications.tables.WORKERS_REMEMBERED
+machine.stored.applications.tables.IDLE_VERSIONS_MAX
+Newest served queues with a version's task defaults | | machine.reducers.deploys.versions.QUEUES_MAX
+Past workers whose version is remembered | | machine.stored.applications.rows.WORKERS_REMEMBERED
 
 ## Requests and workers
 Body of a batch or of a worker's results | bytes | request_max_bytes
@@ -153,26 +153,26 @@ unlimited by default. An API key without a tenant has no default quota.
 
 ## Objects in a cluster
 Nodes | | cluster.consensus.members.member_list.MEMBERS_MAX
-Tenants | | machine.access.tenant_records.TENANTS_MAX
-Applications | | machine.applications.tables.Applications.rows_max
-Declared tasks | | machine.task_declarations.Declarations.rows_max
-Concurrency limits and rate limits on keys | | machine.limits.table.LIMITS_MAX
-Circuit breakers | | machine.limits.circuit_breakers.BREAKERS_MAX
-Key values with a charged budget | | machine.limits.budget_tables.SPENDING_MAX
-Adaptive limits that are lowered | | machine.limits.lowered_limits.LOWERED_MAX
-Revoked API keys that are still recognised | | machine.access.key_activity.REVOKED_MAX
-Locks | | machine.locks.LOCKS_MAX
-Running workflows | | machine.workflows.table.WORKFLOWS_MAX
-Calendars | | machine.calendars.CALENDARS_MAX
-Templates | | machine.templates.Templates.rows_max
-Secrets | | machine.access.secrets.Secrets.rows_max
-Webhooks, with names of up to 123 characters | | machine.incoming_webhooks.Hooks.rows_max
-Event rules, with names of up to 123 characters | | machine.event_rules.Rules.rows_max
-Check-ins | | machine.checkins.Checkins.rows_max
-Alerts | | machine.alerts.table.Alerts.rows_max
-Alert channels | | machine.alerts.channels.Channels.rows_max
-Open incidents | | machine.alerts.table.OPEN_MAX
-Cells | | machine.cells.CELLS_MAX
+Tenants | | machine.stored.tenants.rows.TENANTS_MAX
+Applications | | machine.stored.applications.tables.Applications.rows_max
+Declared tasks | | machine.stored.tasks.tables.Declarations.rows_max
+Concurrency limits and rate limits on keys | | machine.stored.limits.tables.limits.LIMITS_MAX
+Circuit breakers | | machine.stored.limits.tables.circuit_breakers.BREAKERS_MAX
+Key values with a charged budget | | machine.stored.limits.tables.budgets.SPENDING_MAX
+Adaptive limits that are lowered | | machine.stored.limits.tables.lowered_limits.LOWERED_MAX
+Revoked API keys that are still recognised | | machine.stored.access.tables.REVOKED_MAX
+Locks | | machine.stored.locks.tables.locks.LOCKS_MAX
+Running workflows | | machine.stored.workflows.tables.workflows.WORKFLOWS_MAX
+Calendars | | machine.reducers.schedules.calendars.CALENDARS_MAX
+Templates | | machine.stored.templates.tables.Templates.rows_max
+Secrets | | machine.stored.access.tables.Secrets.rows_max
+Webhooks, with names of up to 123 characters | | machine.stored.hooks.tables.Hooks.rows_max
+Event rules, with names of up to 123 characters | | machine.stored.hooks.tables.Rules.rows_max
+Check-ins | | machine.stored.alerts.tables.Checkins.rows_max
+Alerts | | machine.stored.alerts.tables.Alerts.rows_max
+Alert channels | | machine.stored.alerts.tables.Channels.rows_max
+Open incidents | | machine.stored.alerts.tables.OPEN_MAX
+Cells | | machine.stored.cells.tables.CELLS_MAX
 """  # noqa: E501
 UNITS = {
     "bytes": {"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10},

@@ -4,7 +4,8 @@ keys as on a real node. The steps of a function that has not failed stay outside
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from cluster.machine.durable.step_journal import (
+from cluster.machine.reducers.jobs.keys.dead_holders import may_have_had_effects
+from cluster.machine.stored.durable.rows import (
     COMPLETED,
     UNDO_MARK,
     CallUndo,
@@ -13,7 +14,6 @@ from cluster.machine.durable.step_journal import (
     Repair,
     Wait,
 )
-from cluster.machine.jobs.keys.dead_holders import may_have_had_effects
 from cluster.services.durable.steps import KINDS, fact_of, mark_of
 lazy from cluster.machine.state import State
 

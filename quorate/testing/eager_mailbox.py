@@ -11,9 +11,9 @@ from typing import Any
 
 from msgspec import Raw
 
-from cluster.machine.durable.step_journal import MailboxOperation
 from cluster.machine.effects import new_effects
-from cluster.machine.mailboxes import delivery
+from cluster.machine.reducers.mailboxes import delivery
+from cluster.machine.stored.durable.commands import MailboxOperation
 from cluster.services.durable.child_job_submission import rejected_move_answer
 from cluster.services.durable.worker_mailbox_operations import mailbox_operation
 

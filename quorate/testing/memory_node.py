@@ -30,29 +30,31 @@ from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.app import build_app
 from cluster.machine.base.schedule_timing_types import KEY_BUCKET_MS
-from cluster.machine.cells import HOME
-from cluster.machine.durable.step_journal import AdvanceFunctions, Declare
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import CorrectCost
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
-from cluster.machine.jobs.wait_reasons import limits_of
-from cluster.machine.limits.budgets import exempt_undos
-from cluster.machine.limits.table import Limit
-from cluster.machine.shards import ShardMap, StoreShardMap
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.reducers.gates.wait_reasons import limits_of
+from cluster.machine.reducers.limits.budgets import exempt_undos
+from cluster.machine.reducers.workflows import views as workflow_views
 from cluster.machine.state import State
-from cluster.machine.time.replicated_timers import DUE
-from cluster.machine.views import JobView
-from cluster.machine.workers.capability_labels import REQUIRED, VALUE
-from cluster.machine.workers.job_requirements import (
+from cluster.machine.stored.cells.tables import HOME
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Declare
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import CorrectCost
+from cluster.machine.stored.jobs.requirements import (
     AMOUNT_SCALE,
     RESOURCE_PREFIX,
     meets_requirements,
 )
-from cluster.machine.workflows import views as workflow_views
-from cluster.machine.workflows.table import RUNNING, WAIT_TIMER_PREFIX, wait_timer_key
+from cluster.machine.stored.jobs.rows import JobKey, KeySet
+from cluster.machine.stored.limits.rows import Limit
+from cluster.machine.stored.shards.commands import StoreShardMap
+from cluster.machine.stored.shards.rows import ShardMap
+from cluster.machine.stored.time.replicated_timers import DUE
+from cluster.machine.stored.workers.capability_labels import REQUIRED, VALUE
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.rows import RUNNING
+from cluster.machine.stored.workflows.tables.workflows import WAIT_TIMER_PREFIX, wait_timer_key
+from cluster.machine.views import JobView
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.lookup_and_listing import find_job
 from cluster.services.jobs.output_limits import OutputChecker

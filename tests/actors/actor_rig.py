@@ -20,10 +20,11 @@ from cluster.actors.workers.failure_detector import FailureDetector
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.consensus import ConsensusConfig, Role
-from cluster.machine.command_results import Result, Submitted
+from cluster.machine.base.command_results import Result, Submitted
 from cluster.machine.commands import Command, DrainWorker, JobGroup, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.raft_state import RaftState
 from quorate.testing.simulation.node_clock import SimClock
 from quorate.testing.simulation.virtual_time_loop import run_virtual

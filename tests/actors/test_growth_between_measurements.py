@@ -5,7 +5,7 @@ import pytest
 from cluster.actors.errors import NoRoom
 from cluster.actors.storage.account import StorageAccount
 from cluster.actors.storage.room_gate import RoomGate
-from cluster.machine.locks import AcquireLock, ReleaseLock
+from cluster.machine.stored.locks.commands import AcquireLock, ReleaseLock
 from cluster.vitals import Vitals
 from tests.actors.actor_rig import Rig, virtual
 

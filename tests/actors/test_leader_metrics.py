@@ -10,8 +10,9 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.leader_metrics import LeaderMetrics
 from cluster.machine import commands as c
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.projections.metrics import Metrics
 from cluster.vitals.budgets import Budgets
 from tests.machine_driver import apply_batch

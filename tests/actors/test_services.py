@@ -9,8 +9,9 @@ from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner
 from cluster.actors.workers import live_progress_and_logs as live_module
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import CancelJobs, PurgeDead, RetryJobs
-from cluster.machine.locks import AcquireLock
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.locks.commands import AcquireLock
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 DOOMED = JobSpec("work", max_retries=0)
 

@@ -13,7 +13,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.feature_level_support import OLDEST_SERVED_LEVEL
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.wire.frames.from_node import Assignment
 from tests.scripted_node import NOW_MS, ScriptedNode
 

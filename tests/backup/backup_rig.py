@@ -19,8 +19,9 @@ from cluster.machine.commands import (
     SubmitJobs,
     encode_batch,
 )
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 CLUSTER = b"c" * 16
 

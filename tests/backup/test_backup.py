@@ -34,8 +34,7 @@ from cluster.machine.commands import (
     CompleteJobs,
     encode_batch,
 )
-from cluster.machine.jobs.links.commands import Needs
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec, Needs
 
 
 def test_a_backup_is_a_tar_that_anybody_can_read(tmp_path: Path) -> None:

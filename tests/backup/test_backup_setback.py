@@ -7,8 +7,8 @@ import pytest
 from cluster.backup.log_archive import LogArchiveWriter, ReplayTarget, replay
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, JobGroup, SetTimeBack, SubmitJobs, encode_batch
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
 
 JOB = SubmitJobs([JobGroup(JobSpec("task"), [b"x"])])
 RIGHT = [Batch(3, 1_000, [JOB]), Batch(3, 2_000, [JOB])]

@@ -28,10 +28,12 @@ from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.step_journals import StoredSteps
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
-from cluster.machine.durable.step_journal import AdvanceFunctions, Record, Save
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Save
+from cluster.machine.stored.durable.rows import Record
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 JOBS = [1, 2, 3, 4]
 

@@ -4,13 +4,15 @@ import pytest
 from backup_rig import replayed
 
 from cluster.backup.restore import prepare_restored_state
-from cluster.machine.applications.tables import Outline, Version
 from cluster.machine.commands import AssignJobs, JobGroup, RaiseLevel, RegisterWorker, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
-from cluster.machine.jobs.ending.worker_gone import was_lost_before
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.attempts.worker_gone import was_lost_before
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
+from cluster.machine.stored.applications.rows import Outline, Version
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import StepPlan
 from quorate.wire.applications import VERSION_LABEL
 from tests.machine_driver import reloaded, tell
 

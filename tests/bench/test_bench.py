@@ -174,9 +174,9 @@ def test_percentiles_keep_three_digits() -> None:
 
 def test_profile_samples_are_grouped_by_their_stack() -> None:
     loop = "run (asyncio/runners.py:190)"
-    applying = [loop, "complete_jobs (cluster/machine/jobs/assign_and_complete.py:9)"]
+    applying = [loop, "complete_jobs (cluster/machine/reducers/attempts/assign_and_complete.py:9)"]
     assert (
-        group_of([*applying, "Block.leave (cluster/machine/jobs/storage/blocks.py:3)"])
+        group_of([*applying, "Block.leave (cluster/machine/stored/jobs/storage/blocks.py:3)"])
         == "apply: complete"
     )
     assert (

@@ -9,8 +9,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from cluster.machine.cells import ID_RANGE_BITS
-from cluster.machine.shards import shard_map
+from cluster.machine.reducers.shards.shard_map import shard_map
+from cluster.machine.stored.cells.tables import ID_RANGE_BITS
 from quorate import Argument, BeginAgain, Client, Context, Scheduler, Worker
 from quorate.deploys.deploying import deploy
 from tests.cells.cell_rig import ADMIN, Cells, running_cells, until

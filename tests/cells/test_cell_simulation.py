@@ -22,18 +22,20 @@ from chaos.sim.harness import Simulation, run_simulation, shut_down, simulated_c
 from cluster.cells import directory_replication
 from cluster.cells.directory_replication import SyncRequest, SyncResponse
 from cluster.cells.node_integration import CellRuntime
-from cluster.machine import cells as tables
 from cluster.machine import invariants
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess, RevokeKey
-from cluster.machine.cells import HOME, CopyDirectory, JoinCells, PlaceTenant, PutCell
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.commands import (
     Command,
     JobGroup,
     SubmitJobs,
     decode_batch,
 )
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.stored.access.commands import AddKey, OpenAccess, RevokeKey
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.cells.commands import CopyDirectory, JoinCells, PlaceTenant, PutCell
+from cluster.machine.stored.cells.tables import HOME
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.services.base.errors import ProblemError
 from quorate.testing.simulation.cluster import Cluster, Quorum
 from quorate.testing.simulation.global_patches import simulated_environment

@@ -16,10 +16,13 @@ import msgspec
 import pytest
 
 from cluster.cells import directory_replication
-from cluster.machine import cells as tables
 from cluster.machine import views
-from cluster.machine.access.trusted_sso_issuers import SetSignOn, SignOn
-from cluster.machine.cells import CopyDirectory, Placement, first_id
+from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.stored.access.commands import SetSignOn
+from cluster.machine.stored.access.rows import SignOn
+from cluster.machine.stored.cells.commands import CopyDirectory
+from cluster.machine.stored.cells.rows import Placement
+from cluster.machine.stored.cells.tables import first_id
 from cluster.services.base.errors import REJECTED
 from quorate import Client, Scheduler, Worker, outside_tenant
 from quorate.cli.command_line import run

@@ -12,8 +12,9 @@ import pytest
 from cluster.cells import split_coordinator
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, RegionLayout
 from cluster.consensus.regions import lease
-from cluster.machine import cells as tables
-from cluster.machine.cell_split_table import is_founding_cell, splits
+from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.cells import resource_type as cells_resource_type
+from cluster.machine.reducers.splits.views import is_founding_cell, splits
 from cluster.node import Node
 from quorate import Client
 from quorate.cli import main
@@ -158,7 +159,7 @@ async def test_a_worker_may_retry_if_the_cell_becomes_unconfirmed_while_it_conne
     await cells.add("c2")
     url, headers = f"{cells.url('home')}/v1/workers/stream", {"Authorization": f"Bearer {ADMIN}"}
     async with cells.session.ws_connect(url, headers=headers, protocols=[SUBPROTOCOL]) as worker:
-        monkeypatch.setattr(tables, "is_confirmed", lambda state: False)
+        monkeypatch.setattr(cells_resource_type, "is_confirmed", lambda state: False)
         offer = {
             "speaks": ["all_reports"],
             "name": "w",

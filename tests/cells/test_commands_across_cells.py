@@ -16,7 +16,7 @@ from unittest.mock import DEFAULT, AsyncMock
 import pytest
 
 from cluster.cells import tenant_inventory
-from cluster.machine.splitting.tenant_removal import REMOVAL_STEPS
+from cluster.machine.reducers.splits.tenant_removal import REMOVAL_STEPS
 from quorate import BatchRefused, Client, QuorateError, Scheduler, Worker
 from quorate.cli.cell_scopes import SCOPES, command_name
 from quorate.cli.command_line import COMMANDS, build_parser, run

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from cluster.api.auth.key_use_reporting import REPORT_INTERVAL_S
-from cluster.machine.access.key_activity import LastUses, RevokedKeys
+from cluster.machine.stored.access.tables import LastUses, RevokedKeys
 from tests.cells.cell_rig import running_cells, until
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")

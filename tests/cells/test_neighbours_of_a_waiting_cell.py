@@ -10,7 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.api.http.minimal_http import LEADER_HEADER
-from cluster.machine.cells import UNCONFIRMED, Identities
+from cluster.machine.stored.cells.rows import UNCONFIRMED
+from cluster.machine.stored.cells.tables import Identities
 from cluster.services.base.errors import ProblemError
 from quorate import Client, Scheduler, Worker
 from tests.cells.cell_rig import ADMIN, Cells, running_cells, until

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from cluster.consensus.regions import lease
-from cluster.machine import cells as tables
+from cluster.machine.reducers.cells import directory
+from cluster.machine.stored.cells import tables as cells_tables
 from cluster.node import Node
 from quorate.testing import free_port
 from tests.cells.cell_rig import Cells, until
@@ -98,7 +99,7 @@ async def test_cells_follow_a_failover_although_the_old_primary_answers(
     new = await cells.start(cells.settings("us", join=True, peers=(old.raft.node_id,), region="us"))
     await old.raft.add_member(new.raft.node_id, 30_000, is_learner=True)
     await until(lambda: getattr(new.raft.consensus.members().layout, "successor", "") == "us")
-    await until(lambda: len(tables.cells(cells.nodes[other].raft.state).find(cell).urls) == 2)
+    await until(lambda: len(directory.cells(cells.nodes[other].raft.state).find(cell).urls) == 2)
     for mesh in (old.raft.consensus._mesh, new.raft.consensus._mesh):
         mesh.reason_to_refuse = lambda *_: "the link is cut"
         mesh.revalidate_peers()
@@ -137,4 +138,6 @@ async def test_a_cell_gets_its_data_back_after_an_empty_cluster_took_its_place(
     await add(old)
     await cells.must("home", "GET", f"/v1/jobs/{job['job_id']}")
     later = await cells.add("c3")
-    assert later.raft.state.next_job_id >= tables.first_id(3)  # The empty cluster used range 2.
+    assert later.raft.state.next_job_id >= cells_tables.first_id(
+        3
+    )  # The empty cluster used range 2.

@@ -13,8 +13,9 @@ import pytest
 
 from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.snapshots.new_cluster_from_member import SUCCESSOR_FOLDER, adopt_successor
-from cluster.machine import cells as tables
-from cluster.machine.cell_split_table import splits
+from cluster.machine.reducers.cells import directory
+from cluster.machine.reducers.splits.views import splits
+from cluster.machine.stored.cells import tables as cells_tables
 from cluster.node import Node
 from cluster.settings import Settings
 from tests.cells.cell_rig import ADMIN, Cells, running_cells, until
@@ -78,7 +79,7 @@ async def test_a_split_that_cannot_work_is_refused_and_changes_nothing(cells: Ce
         await cells.must("home", "POST", path, body)
         answer = await cells.call("home", "PUT", SPLIT, good)
         assert answer.json["code"] == "spans_cells" and named in answer.json["detail"], answer.raw
-    assert tables.identity(home.raft.state) is None and not home.raft.consensus.peers()
+    assert directory.identity(home.raft.state) is None and not home.raft.consensus.peers()
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
@@ -133,7 +134,7 @@ async def test_a_node_without_the_key_holds_the_split_up_until_it_is_cancelled(
     assert (await cells.call("home", "PUT", SPLIT, request_for("127.0.0.1:1"))).status == 409
     await cells.must("home", "DELETE", SPLIT)
     await until(lambda: not splits(home.raft.state))
-    assert not home.raft.consensus.peers() and tables.cell_of(home.raft.state, "red") == "home"
+    assert not home.raft.consensus.peers() and directory.cell_of(home.raft.state, "red") == "home"
     assert (await cells.must("home", "GET", f"/v1/jobs/{job_id}", key=red))["status"] == "pending"
 
 
@@ -169,7 +170,7 @@ async def test_the_old_cell_keeps_its_log_until_a_failed_founding_is_repeated(
     assert [*new.raft.state.tables.jobs] == [int(job_id)]
     assert int(job_id) not in home.raft.state.tables.jobs
     added = await cells.must("home", "POST", "/v1/jobs", JOB, red)
-    assert int(added["job_id"]) >= tables.first_id(1)
+    assert int(added["job_id"]) >= cells_tables.first_id(1)
 
 
 @pytest.mark.parametrize("syncs", range(7))
@@ -205,7 +206,7 @@ async def test_only_the_copy_that_a_split_left_is_deleted(cells: Cells, has_serv
     await until(lambda: splits(home.raft.state).current is None)
     await node.ready()
     other = cells.nodes["other"]
-    await until(lambda: tables.cell_of(other.raft.state, "red") == "c2")
+    await until(lambda: directory.cell_of(other.raft.state, "red") == "c2")
     await node.stop()
     await other.stop()
     home = await cells.restore("home", backup)
@@ -214,7 +215,7 @@ async def test_only_the_copy_that_a_split_left_is_deleted(cells: Cells, has_serv
         await cells.must("home", "POST", "/v1/jobs", JOB, red)
         home = await cells.restore("home", await cells.backup("home"))
     await node.start()
-    await until(lambda: tables.cell_of(home.raft.state, "red") == "c2")
+    await until(lambda: directory.cell_of(home.raft.state, "red") == "c2")
     await other.start()
     await until(lambda: home.leader_duties.is_running)
     assert len(home.raft.state.tables.jobs) == 2 * has_served
@@ -239,7 +240,7 @@ async def test_cells_are_added_and_split_while_the_secret_changes(tmp_path: Path
         await cells.must(
             "home", "PUT", SPLIT, request_for(*(node.raft.node_id for node in members))
         )
-        await until(lambda: all(tables.own_cell(node.raft.state) == "c2" for node in members))
+        await until(lambda: all(directory.own_cell(node.raft.state) == "c2" for node in members))
         for node in members:
             await node.ready()
         assert len({node.raft.consensus.cluster_id for node in members}) == 1

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster.machine.cells import UNCONFIRMED, Identities
+from cluster.machine.stored.cells.rows import UNCONFIRMED
+from cluster.machine.stored.cells.tables import Identities
 from cluster.services.problems.survey import critical_problems
 from quorate.cli.command_line import run
 from tests.cells.cell_rig import ADMIN, until

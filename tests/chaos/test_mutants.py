@@ -15,10 +15,11 @@ from cluster.actors.workers.session import Session
 from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.apply import apply
-from cluster.machine.base.reducer_registry import REDUCERS
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.registry import REDUCERS
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ from conformance_site import Answer, Caller
 from route_bodies import BODIES
 
 from cluster.api.http.route_table import TABLE
-from cluster.machine.alerts.table import MoveIncident
+from cluster.machine.stored.alerts.commands import MoveIncident
 from cluster.services.access.principals import Principal
 from cluster.services.access.role_permissions import ROLES
 from quorate.wire.applications import VERSION_LABEL

@@ -15,8 +15,8 @@ from input_node import Node, Reply, Request
 from input_values import REPEATS
 
 from cluster.api.access.single_sign_on import COOKIE
-from cluster.machine.alerts.table import MoveIncident
-from cluster.machine.durable.questions import questions
+from cluster.machine.reducers.durable.views import questions
+from cluster.machine.stored.alerts.commands import MoveIncident
 from cluster.services.access.single_sign_on import Attempt
 from quorate.wire.large_value_store import ENCRYPTS_HEADER
 

@@ -17,8 +17,8 @@ from conformance_site import ENCRYPTED, WAYS, Caller, Site, require_none, until
 
 from cluster.backup.open_compressed_backup import open_backup_file
 from cluster.backup.restore import restore
-from cluster.machine.event_rules import Rules
 from cluster.machine.resource_types import RESOURCE_TYPES
+from cluster.machine.stored.hooks.tables import Rules
 from quorate import Context, Scheduler, Worker
 from quorate.wire.applications import VERSION_LABEL
 from tests import nightly

@@ -39,7 +39,7 @@ from input_values import DEEP, QUICK, Size
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.auth import auth_middleware
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
-from cluster.machine.checkins import PutCheckin
+from cluster.machine.stored.alerts.commands import PutCheckin
 from cluster.services.access import quota_enforcement
 from cluster.services.access.proposing import propose
 from cluster.services.alerts import checkins

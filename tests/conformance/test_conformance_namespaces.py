@@ -13,8 +13,8 @@ from conformance_site import ENCRYPTED, WAYS, Answer, Caller, Site
 
 from cluster.machine import invariants
 from cluster.machine.commands import AssignJobs, CompleteJobs, RegisterWorker
-from cluster.machine.jobs.keys.key_table import BUFFER_WEIGHT
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.stored.jobs.tables.keys import BUFFER_WEIGHT
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.api.api_fakes import continuing
 
 Use = Callable[[Caller, str], Awaitable[str]]  # returns the id of what the key leads to

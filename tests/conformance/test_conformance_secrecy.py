@@ -23,7 +23,7 @@ from disk_markers import MARKER, markers_on_disk
 
 from cluster.actors.payloads import command_encryption
 from cluster.api.auth import auth_middleware
-from cluster.machine.published_event_table import PublishEvent
+from cluster.machine.stored.hooks.commands import PublishEvent
 from tests import nightly
 
 NAME = "It names something, and the state machine has to compare it."

@@ -10,8 +10,8 @@ from conformance_examples import dead_job, routes, use_everything
 from conformance_site import ENCRYPTED, Caller, Site, require_none
 
 from cluster.machine import invariants
-from cluster.machine.splitting import tenant_removal
-from cluster.machine.splitting.tenant_removal import KEPT_SECTIONS, TenantRemoval
+from cluster.machine.reducers.splits import tenant_removal
+from cluster.machine.reducers.splits.tenant_removal import KEPT_SECTIONS, TenantRemoval
 
 pytestmark = pytest.mark.real
 

@@ -19,10 +19,12 @@ from conformance_examples import (
 from conformance_site import ENCRYPTED, Caller, Site, require_none, until
 
 from cluster.machine import invariants
-from cluster.machine.access import tenant_deletion, tenant_records
 from cluster.machine.base.named_resources import NamedTable
 from cluster.machine.base.tenant_row_quotas import TenantUsage
+from cluster.machine.reducers import tenant_deletion
+from cluster.machine.reducers.tenants import records
 from cluster.machine.resource_types import RESOURCE_TYPES
+from cluster.machine.stored.tenants import tables as tenants_tables
 
 TABLES = {
     table.section: table for resource_type in RESOURCE_TYPES for table in resource_type.tables
@@ -47,70 +49,80 @@ FILLED_BY: dict[str, list[Filling]] = {
     "keys": [
         Filling(
             "POST /v1/keys",
-            _small("access.api_keys", "KEYS_MAX", "KEYS_SHARE")
-            | {f"{MACHINE}.access.api_keys.KEYS_SHARE": SHARE + 2},
+            _small("reducers.access.api_keys", "KEYS_MAX", "KEYS_SHARE")
+            | {f"{MACHINE}.reducers.access.api_keys.KEYS_SHARE": SHARE + 2},
         )
     ],  # each tenant has one or two admin keys
     "controls": [
-        Filling(route, _small("queue_and_task_controls", "CONTROLS_MAX", "CONTROLS_SHARE"))
+        Filling(route, _small("reducers.queues.controls", "CONTROLS_MAX", "CONTROLS_SHARE"))
         for route in ("POST /v1/queues/{name}/pause", "POST /v1/tasks/{name}/pause")
     ],
     "limits": [
-        Filling("PATCH /v1/queues/{name}", _small("limits.table", "LIMITS_MAX", "LIMITS_SHARE"))
+        Filling(
+            "PATCH /v1/queues/{name}",
+            _small("reducers.limits.changes", "LIMITS_MAX", "LIMITS_SHARE"),
+        )
     ],
     "breakers": [
         Filling(
             "POST /v1/tasks/{name}/breaker",
-            _small("limits.circuit_breakers", "BREAKERS_MAX", "BREAKERS_SHARE"),
+            _small("stored.limits.tables.circuit_breakers", "BREAKERS_MAX", "BREAKERS_SHARE"),
         )
     ],
     "declarations": [
         Filling(
-            "POST /v1/tasks", _small("task_declarations.Declarations", "rows_max", "rows_share")
+            "POST /v1/tasks", _small("stored.tasks.tables.Declarations", "rows_max", "rows_share")
         )
     ],
-    "locks": [Filling("POST /v1/locks/{name}", _small("locks", "LOCKS_MAX", "LOCKS_SHARE"))],
+    "locks": [
+        Filling(
+            "POST /v1/locks/{name}", _small("stored.locks.tables.locks", "LOCKS_MAX", "LOCKS_SHARE")
+        )
+    ],
     "checkpoints": [
         Filling(
             "PUT /v1/jobs/{job_id}/checkpoint",
             {
-                f"{MACHINE}.jobs.checkpoints.TOTAL_BYTES_MAX": 3 * LIMIT,
-                f"{MACHINE}.jobs.checkpoints.BYTES_SHARE": 3 * SHARE,
-                f"{MACHINE}.jobs.checkpoints.EXEMPT_BYTES": 0,
+                f"{MACHINE}.stored.jobs.tables.checkpoints.TOTAL_BYTES_MAX": 3 * LIMIT,
+                f"{MACHINE}.stored.jobs.tables.checkpoints.BYTES_SHARE": 3 * SHARE,
+                f"{MACHINE}.stored.jobs.tables.checkpoints.EXEMPT_BYTES": 0,
             },
         )
     ],
     "workflows": [
         Filling(
-            "POST /v1/workflows", _small("workflows.table", "WORKFLOWS_MAX", "WORKFLOWS_SHARE")
+            "POST /v1/workflows",
+            _small("stored.workflows.tables.workflows", "WORKFLOWS_MAX", "WORKFLOWS_SHARE"),
         ),
         Filling(
             "POST /v1/workflows/{workflow_id}/cancel",
-            {f"{MACHINE}.workflows.table.KEPT_MAX": LIMIT},
+            {f"{MACHINE}.stored.workflows.tables.workflows.KEPT_MAX": LIMIT},
         ),
     ],
-    "functions": [Filling("POST /v1/steps", {f"{MACHINE}.durable.table.BYTES_MAX": 5_000})],
+    "functions": [
+        Filling("POST /v1/steps", {f"{MACHINE}.stored.durable.tables.functions.BYTES_MAX": 5_000})
+    ],
     "mailboxes": [
         Filling(
             route,
             {
-                f"{MACHINE}.mailboxes.table.BYTES_MAX": 650 * LIMIT,
-                f"{MACHINE}.mailboxes.table.BYTES_SHARE": 650 * SHARE,
+                f"{MACHINE}.stored.mailboxes.tables.BYTES_MAX": 650 * LIMIT,
+                f"{MACHINE}.stored.mailboxes.tables.BYTES_SHARE": 650 * SHARE,
             },
         )
         for route in ("POST /v1/jobs/{job_id}/messages", "POST /v1/messages")
     ],
     "events": [
         Filling(
-            "POST /v1/events/{name}", _small("published_event_table", "EVENTS_MAX", "EVENTS_SHARE")
+            "POST /v1/events/{name}", _small("stored.hooks.tables", "EVENTS_MAX", "EVENTS_SHARE")
         )
     ],
     "backlogs": [
         Filling(
             "POST /v1/events/{name}",
             {
-                f"{MACHINE}.durable.event_retention.BYTES_MAX": 300 * LIMIT,
-                f"{MACHINE}.durable.event_retention.BYTES_SHARE": 300 * SHARE,
+                f"{MACHINE}.reducers.durable.event_retention.BYTES_MAX": 300 * LIMIT,
+                f"{MACHINE}.reducers.durable.event_retention.BYTES_SHARE": 300 * SHARE,
             },
         )
     ],
@@ -121,23 +133,27 @@ FILLED_BY: dict[str, list[Filling]] = {
         )
     ],
     "applications": [
-        Filling(ANNOUNCE, _small("applications.tables.Applications", "rows_max", "rows_share"))
+        Filling(
+            ANNOUNCE, _small("stored.applications.tables.Applications", "rows_max", "rows_share")
+        )
     ],
     "application_versions": [
-        Filling(ANNOUNCE, _small("applications.tables.Versions", "rows_max", "rows_share")),
+        Filling(ANNOUNCE, _small("stored.applications.tables.Versions", "rows_max", "rows_share")),
         Filling(
             ANNOUNCE,
             {
-                f"{MACHINE}.applications.reducers.BYTES_MAX": 2_000 * LIMIT,
-                f"{MACHINE}.applications.reducers.BYTES_SHARE": 2_000 * SHARE,
+                f"{MACHINE}.reducers.deploys.versions.BYTES_MAX": 2_000 * LIMIT,
+                f"{MACHINE}.reducers.deploys.versions.BYTES_SHARE": 2_000 * SHARE,
             },
         ),
     ],
-    "undo_log": [Filling("POST /v1/jobs/cancel", {f"{MACHINE}.undo.log.ENTRIES_MAX": LIMIT})],
+    "undo_log": [
+        Filling("POST /v1/jobs/cancel", {f"{MACHINE}.stored.undo.tables.ENTRIES_MAX": LIMIT})
+    ],
     "past_pools": [
         Filling(
             "DELETE /v1/workers/{worker_id}",
-            _small("workers.remembered_pools", "PAST_MAX", "PAST_SHARE"),
+            _small("stored.workers.tables.remembered_pools", "PAST_MAX", "PAST_SHARE"),
         )
     ],
 }
@@ -294,7 +310,8 @@ async def test_a_version_that_a_full_table_cannot_take_is_refused(
 async def test_the_number_of_tenants_has_a_limit_that_the_refusal_names(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tenant_records, "TENANTS_MAX", 2)
+    monkeypatch.setattr(tenants_tables, "TENANTS_MAX", 2)
+    monkeypatch.setattr(records, "TENANTS_MAX", 2)
     await site.tenant("one")  # the quotas of `default` are the other row
     await site.caller(tenant="two")
     for answer in (

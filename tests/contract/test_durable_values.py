@@ -7,7 +7,7 @@ from msgspec import Raw, json
 
 from cluster.api.durable.steps import routes
 from cluster.api.openapi import build_document
-from cluster.machine.jobs.ending.outcome_json_for_dependents import (
+from cluster.machine.reducers.jobs.ending.outcome_json_for_dependents import (
     JobEnd,
     encode_outcome,
     split_outcome,

@@ -26,7 +26,8 @@ from cluster.machine.commands import (
     SubmitJobs,
     encode_batch,
 )
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.projections.metrics import Metrics
 from cluster.raft_state import RaftState
 from tests.own_process import in_own_process

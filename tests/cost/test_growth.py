@@ -12,11 +12,10 @@ from steps import Steps
 from bench import growth
 from cluster.history.hourly_and_daily_totals import HOUR_MS
 from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, compute_forecast
-from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.queue_and_task_controls import SetControl
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.commands import KeyColumns, SubmitLinked
+from cluster.machine.stored.jobs.rows import Dependency, JobSpec, LinkedGroup
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.queues.commands import SetControl
 from tests.insight.forecast.forecast_rig import NOW_MS, PAST, jobs, state_of, tell
 from tests.stopped_clock import stopped_clock
 

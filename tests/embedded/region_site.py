@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from cluster.consensus.read_only_views import applied_members
-from cluster.machine.audit.trail import Entry
+from cluster.machine.stored.audit.rows import Entry
 from quorate import Client
 from quorate.cli import main
 from quorate.node import Node, NodeStartError, Settings

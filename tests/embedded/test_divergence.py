@@ -13,8 +13,8 @@ from cluster.actors.maintenance.divergence_check import VERDICT_FILE
 from cluster.consensus import ConsensusConfig, Role
 from cluster.consensus.public_types import ReadError
 from cluster.machine.apply import Strictness
-from cluster.machine.base.reducer_registry import REDUCERS
 from cluster.machine.commands import CancelJobs
+from cluster.machine.reducers.registry import REDUCERS
 from cluster.machine.state import State
 from cluster.services.nodes.health import failing_checks, node_warnings
 from cluster.startup.consensus_settings import consensus_config

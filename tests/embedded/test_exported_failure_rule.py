@@ -2,10 +2,11 @@
 
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.feature_level_support import OLDEST_SERVED_LEVEL
-from cluster.machine.imports.commands import Origin, StoredWorkflow
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
+from cluster.machine.stored.imports.commands import Origin, StoredWorkflow
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan
 from cluster.recovery.export import workflow_request
 from tests.machine_driver import tell
 

@@ -8,7 +8,7 @@ import pytest
 from region_site import Site, until
 
 from cluster.api.auth import key_use_reporting
-from cluster.machine.access.key_activity import LastUses
+from cluster.machine.stored.access.tables import LastUses
 from quorate import Client, Scheduler, Worker
 from quorate.node import Node
 

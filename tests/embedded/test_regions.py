@@ -24,9 +24,10 @@ from cluster.consensus.members.regions_and_generations import FailoverRecord, Re
 from cluster.consensus.read_only_views import applied_members, regions_of
 from cluster.consensus.regions import emptied_node_fencing, failover, switchover_decisions
 from cluster.consensus.regions.new_generation_election import would_lose_entries
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
-from cluster.machine.workflows.output_conditions import Condition
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.output_conditions import Condition
+from cluster.machine.stored.workflows.rows import Edge, StepPlan
 from cluster.recovery.folders import find_losses
 from cluster.recovery.report import list_losses
 from cluster.recovery.stored_items import stored_items

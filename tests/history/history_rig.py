@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from cluster.history import FinishedJob, History
 from cluster.history.job_rows_to_records import FinishedBatch, job_cost, spec_bytes
 from cluster.machine.effects import Finished
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage.rows import JobTiming
-from cluster.machine.shared_value_types import Attempt, JobSpec
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import Attempt, JobSpec
+from cluster.machine.stored.jobs.storage.rows import JobTiming
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 
 STATUSES = ("completed", "failed", "cancelled", "skipped")  # in the order of their bits

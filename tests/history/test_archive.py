@@ -15,7 +15,7 @@ from cluster.history import pruning_and_merging as upkeep
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.machine.queue_and_task_controls import QueueSet
+from cluster.machine.stored.queues.rows import QueueSet
 from tests.history.history_rig import job, lot
 
 DAY_MS = 86_400_000

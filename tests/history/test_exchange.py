@@ -20,8 +20,8 @@ from cluster.history.transfer.transfer_message import (
     TransferMessage,
     TransferMessageError,
 )
-from cluster.machine.durable.step_journal import Function, Record
 from cluster.machine.effects import UNDONE_ERROR_TYPE
+from cluster.machine.stored.durable.rows import Function, Record
 from tests import nightly
 from tests.history.history_rig import as_dict, job, lot, tidy
 

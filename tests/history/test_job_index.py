@@ -14,8 +14,8 @@ from cluster.history.pruning_and_merging import HistoryMaintenance
 from cluster.history.record_types import HistoryQuery
 from cluster.history.retention.policy import DAY_MS, Retention
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.machine.jobs.description_and_metadata import Notes, Search
-from cluster.machine.jobs.key_and_date_filter import KeysAndDates
+from cluster.machine.reducers.jobs.key_and_date_filter import KeysAndDates
+from cluster.machine.stored.jobs.tables.notes import Notes, Search
 from cluster.settings.retention_rules import parse_rule
 from tests.history.history_rig import ended, job
 

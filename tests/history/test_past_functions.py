@@ -18,7 +18,7 @@ from cluster.clock import ManualClock
 from cluster.history import History
 from cluster.history.record_types import HistoryError
 from cluster.history.step_journals import RETENTION_MS, StoredSteps
-from cluster.machine.durable.step_journal import Function, Record
+from cluster.machine.stored.durable.rows import Function, Record
 from tests.history.history_rig import job, lot, tidy
 
 NOW_MS = 1_700_000_000_000

@@ -17,8 +17,9 @@ from cluster.machine.commands import (
     SubmitJobs,
 )
 from cluster.machine.effects import EndedJobs as Lot
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 SLOTS = 400
 

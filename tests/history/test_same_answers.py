@@ -17,8 +17,8 @@ from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.hourly_and_daily_totals import TotalsAggregator
 from cluster.history.record_types import HistoryQuery
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.machine.jobs.description_and_metadata import Notes, Search
-from cluster.machine.queue_and_task_controls import QueueSet
+from cluster.machine.stored.jobs.tables.notes import Notes, Search
+from cluster.machine.stored.queues.rows import QueueSet
 from tests import nightly
 from tests.history.history_rig import STATUSES, ended, finished, job
 

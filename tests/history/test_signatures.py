@@ -9,8 +9,8 @@ from cluster.history.chunks.merging import ChunkMerger
 from cluster.history.hourly_and_daily_totals import DAY_MS
 from cluster.history.record_types import HistoryQuery
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.machine.jobs.description_and_metadata import Notes, Search
-from cluster.machine.queue_and_task_controls import QueueSet
+from cluster.machine.stored.jobs.tables.notes import Notes, Search
+from cluster.machine.stored.queues.rows import QueueSet
 from tests.history.history_rig import ended, job
 
 CHUNKS = 40

@@ -9,7 +9,7 @@ from cluster.history import FinishedJob, hourly_and_daily_totals
 from cluster.history.chunks.merging import ChunkMerger
 from cluster.history.hourly_and_daily_totals import DAY_MS, JobTotals, TotalsKey
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.machine.workers.attempt_cost import price_of
+from cluster.machine.stored.jobs.attempt_cost import price_of
 from cluster.services.access.principals import ANYBODY
 from cluster.services.nodes.outcome_and_cost_report import (
     ReportQuery,

@@ -5,37 +5,7 @@ import json
 import msgspec
 from golden_logs import GOLDEN
 
-from cluster.machine import cell_split_table, cells
 from cluster.machine import commands as c
-from cluster.machine.access import api_keys
-from cluster.machine.access.api_keys import Key
-from cluster.machine.access.key_activity import KeyUse, StoreKeyUses
-from cluster.machine.access.payload_encryption_keys import SetPayloadKey
-from cluster.machine.access.secrets import BindSecret, SetSecret
-from cluster.machine.access.tenant_records import TenantRecord
-from cluster.machine.access.tenants import CopyTenants, DropTenant, SetQuotas, Tenant
-from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
-from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
-from cluster.machine.alerts.table import (
-    AcknowledgeIncident,
-    Alert,
-    DescribeIncident,
-    EscalateIncident,
-    MoveIncident,
-    NoteSuccess,
-    SetAlert,
-    SetEscalatingAlert,
-)
-from cluster.machine.applications import resource_type as applications
-from cluster.machine.applications.tables import (
-    Outline,
-    Owned,
-    Parameter,
-    StepCode,
-    TaskCode,
-    Version,
-)
-from cluster.machine.audit import trail
 from cluster.machine.base.schedule_timing_types import (
     MissedRange,
     TimeSpan,
@@ -43,31 +13,98 @@ from cluster.machine.base.schedule_timing_types import (
     Trigger,
     Window,
 )
-from cluster.machine.broker_records import DeleteRecords, PutRecord
-from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin
 from cluster.machine.commands import Command
-from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion
-from cluster.machine.durable.step_journal import (
+from cluster.machine.stored.access.commands import (
+    AddKey,
+    BindSecret,
+    EndGrace,
+    KeyUse,
+    OpenAccess,
+    RevokeKey,
+    RotateKey,
+    SetSecret,
+    SetSignOn,
+    StoreKeyUses,
+)
+from cluster.machine.stored.access.rows import Grant, Key, SignOn
+from cluster.machine.stored.alerts.commands import (
+    AcknowledgeIncident,
+    DeleteCheckin,
+    DescribeIncident,
+    EscalateIncident,
+    HearCheckin,
+    MoveIncident,
+    NoteDelivery,
+    NoteSuccess,
+    PutCheckin,
+    SetAlert,
+    SetChannel,
+    SetEscalatingAlert,
+)
+from cluster.machine.stored.alerts.rows import Alert, Channel, Checkin
+from cluster.machine.stored.applications.commands import (
+    AdmitCanary,
+    ChooseGraphs,
+    CountAttempts,
+    DeleteApplication,
+    DeployRelease,
+    PinVersion,
+    PromoteRelease,
+    ReadRow,
+    RetireReleases,
+    StoreVersion,
+    SwitchVersion,
+)
+from cluster.machine.stored.applications.rows import (
+    Outline,
+    Owned,
+    Parameter,
+    StepCode,
+    TaskCode,
+    Version,
+)
+from cluster.machine.stored.audit.commands import NoteAct, Signed
+from cluster.machine.stored.broker.commands import DeleteRecords, PutRecord
+from cluster.machine.stored.cells.commands import (
+    ConfirmDirectory,
+    CopyDirectory,
+    JoinCells,
+    PlaceTenant,
+    PutCell,
+    RecordCellClusters,
+)
+from cluster.machine.stored.cells.rows import Cell, CellCluster, Placement
+from cluster.machine.stored.durable.commands import (
     AcceptChanges,
     AdvanceFunctions,
+    AnswerQuestion,
     Await,
     Begin,
     Call,
     Close,
     Leave,
-    Record,
     Renew,
     Save,
-    Wait,
+    TellQuestion,
 )
-from cluster.machine.erasures.resource_type import (
+from cluster.machine.stored.durable.rows import Question, Record, Wait
+from cluster.machine.stored.erasures.commands import (
     EraseWork,
     NoteCleanedStore,
     RequestScrub,
     SettleErasedFiles,
 )
-from cluster.machine.event_rules import DeleteRule, PutRule, Rule
-from cluster.machine.imports.commands import (
+from cluster.machine.stored.hooks.commands import (
+    DeleteHook,
+    DeleteRule,
+    MakeRoomForEvent,
+    PublishEvent,
+    PutHook,
+    PutRule,
+    SendEvent,
+)
+from cluster.machine.stored.hooks.rows import Hook, Rule
+from cluster.machine.stored.imports.commands import (
     ImportLost,
     ImportSignals,
     LostAnswer,
@@ -75,74 +112,92 @@ from cluster.machine.imports.commands import (
     Origin,
     StoredMessage,
 )
-from cluster.machine.incoming_webhooks import DeleteHook, Hook, PutHook
-from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
-from cluster.machine.jobs.checkpoints import SaveCheckpoints
-from cluster.machine.jobs.commands import (
+from cluster.machine.stored.jobs.commands import (
+    AssignNext,
     CancelWithoutCleanUp,
     CorrectCost,
+    DatedGroup,
     ExpireOfRelease,
     HoldJobs,
+    KeyColumns,
+    KeyJobs,
+    MeasureJobs,
+    NoteJobs,
+    NoteStreaming,
     Remade,
     RemakeJobs,
+    RetryFunctions,
+    SaveCheckpoints,
+    SingleJob,
+    SubmitDated,
+    SubmitEach,
 )
-from cluster.machine.jobs.dead_letters import RetryFunctions
-from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJobs, KeySet
-from cluster.machine.jobs.links.commands import (
-    AssignNext,
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import (
     Callback,
-    DatedGroup,
     Dependency,
+    JobKey,
+    JobSpec,
+    KeySet,
     LinkedGroup,
     Needs,
-    SubmitDated,
+    RetrySpec,
 )
-from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
-from cluster.machine.jobs.streamed_jobs import NoteStreaming
-from cluster.machine.limits.budget_tables import BudgetPeriod, OpenBudgetPeriod
-from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.lowered_limits import LowerLimits
-from cluster.machine.limits.table import Rate
-from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
-from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.table import Message
-from cluster.machine.published_event_table import MakeRoomForEvent, PublishEvent, SendEvent
-from cluster.machine.schedules.commands import (
+from cluster.machine.stored.jobs.tables.notes import Notes
+from cluster.machine.stored.limits.commands import LowerLimits, OpenBudgetPeriod, SetBreaker
+from cluster.machine.stored.limits.rows import Rate
+from cluster.machine.stored.limits.tables.budgets import BudgetPeriod
+from cluster.machine.stored.locks.commands import AcquireLock, ReleaseLock, RenewLock, SizeLock
+from cluster.machine.stored.mailboxes.commands import SendMessage
+from cluster.machine.stored.mailboxes.rows import Message
+from cluster.machine.stored.nodes.commands import (
+    BeginFencedLife,
+    BeginGeneration,
+    SetPublicIdSecret,
+)
+from cluster.machine.stored.schedules.commands import (
     CancelBackfill,
     FireDatedSchedule,
     NoteInput,
     NoteOmissions,
-    Omissions,
     PutOpenSchedule,
     PutPipelineSchedule,
-    ScheduledWorkflow,
     SkipIntervals,
     StartDatedBackfill,
     TriggerDatedSchedule,
     UpdateRuns,
 )
-from cluster.machine.shards import SetShardChange, ShardChange, ShardMap, StoreShardMap
-from cluster.machine.shared_value_types import JobSpec, RetrySpec, WorkerSpec
-from cluster.machine.task_declarations import Declaration, DeleteDeclaration, PutDeclaration
-from cluster.machine.templates import (
+from cluster.machine.stored.schedules.rows import Omissions, ScheduledWorkflow
+from cluster.machine.stored.shards.commands import SetShardChange, StoreShardMap
+from cluster.machine.stored.shards.rows import ShardChange, ShardMap
+from cluster.machine.stored.splits.commands import (
+    BeginSplit,
+    CancelSplit,
+    DropMoved,
+    EndSplit,
+    SplitOff,
+)
+from cluster.machine.stored.tasks.commands import DeleteDeclaration, PutDeclaration
+from cluster.machine.stored.tasks.rows import Declaration
+from cluster.machine.stored.templates.commands import (
     ActivateTemplate,
     DeleteTemplate,
     ShareTemplate,
     StoreTemplate,
     TagTemplate,
 )
-from cluster.machine.undo.commands import BeginUndo, Undo
-from cluster.machine.upgrade_restore_clock_commands import (
-    BeginFencedLife,
-    BeginGeneration,
-    SetPublicIdSecret,
+from cluster.machine.stored.tenants.commands import (
+    CopyTenants,
+    DropTenant,
+    SetPayloadKey,
+    SetQuotas,
 )
-from cluster.machine.workers.job_requirements import Wants
-from cluster.machine.workers.table import ReclaimAttempts, ResizeWorker
-from cluster.machine.workflows.commands import (
+from cluster.machine.stored.tenants.rows import Tenant, TenantRecord
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.workers.commands import ReclaimAttempts, ResizeWorker
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import (
     CancelWorkflow,
-    Edge,
     EvictWorkflows,
     LimitFanOuts,
     MarkStep,
@@ -151,12 +206,12 @@ from cluster.machine.workflows.commands import (
     RerunSteps,
     RerunWithGraph,
     RetryWorkflow,
-    StepPlan,
     SubmitDatedWorkflow,
     SubmitWorkflow,
     TakeCurrentGraph,
 )
-from cluster.machine.workflows.output_conditions import Condition
+from cluster.machine.stored.workflows.output_conditions import Condition
+from cluster.machine.stored.workflows.rows import Edge, StepPlan
 from quorate.wire.schedule_logical_time import LogicalTime
 
 SPEC = JobSpec("mail", "slow", 2, 7, RetrySpec("fixed", 5, 6, False), 9_000, ("a", "b"))
@@ -168,7 +223,7 @@ PLAN = TimingPlan(
     (Trigger("0 3 1 * *"),), "Europe/Berlin", "skip", "both", True, ("de",), "next",
     (Window(1, 2, (0, 6)),), "skip", (TimeSpan(3, 4),), (Window(5, 6),), 7, 8, 9, "all", 10, 11,
 )  # fmt: skip
-CELL = cells.Cell("c2", 1, ("https://c2:8000",), "home", 3)
+CELL = Cell("c2", 1, ("https://c2:8000",), "home", 3)
 KEY = Key("k1", b"d" * 32, "admin", "ann", ("q",), True, 3, 4, "k0", b"o" * 32, 5, "red")
 MISSED = MissedRange("too_old", 1, 2, 3)
 OUTLINE = Outline(
@@ -259,32 +314,32 @@ SAMPLES: list[Command] = [
     SetPublicIdSecret("ab" * 16),
     c.SetTimeBack(1, 2),
     c.SetControl("queue", "mail", True, "why", 3),
-    api_keys.OpenAccess(KEY, b"nodes", 7),
-    api_keys.AddKey(KEY),
-    api_keys.RotateKey("k1", b"x" * 32, 7),
-    api_keys.RevokeKey("k1"),
-    api_keys.EndGrace(),
+    OpenAccess(KEY, b"nodes", 7),
+    AddKey(KEY),
+    RotateKey("k1", b"x" * 32, 7),
+    RevokeKey("k1"),
+    EndGrace(),
     SetQuotas(Tenant("red", 1, 2, 3, 4)),
     SetSecret("red.stripe", b"box"),
     BindSecret("red.stripe", ("charge",), b"box"),
     SetPayloadKey("red", b"box", False, b"old"),
     DropTenant("red"),
     CopyTenants((TenantRecord("red", 7, False, True, b"box", 1, 2, 3, 4, 5, 6, 7),)),
-    cells.PutCell("c2", ("https://c2:8000",), True, "home"),
-    cells.PlaceTenant("red", "c2"),
-    cells.JoinCells(CELL, cells.Cell("home", 0, ("https://home:8000",)), b"nodes"),
-    cells.CopyDirectory(
-        (CELL,), (cells.Placement("red", "c2", 2),), (KEY,), ("k2",), (SignOn("ci", "https://i"),)
+    PutCell("c2", ("https://c2:8000",), True, "home"),
+    PlaceTenant("red", "c2"),
+    JoinCells(CELL, Cell("home", 0, ("https://home:8000",)), b"nodes"),
+    CopyDirectory(
+        (CELL,), (Placement("red", "c2", 2),), (KEY,), ("k2",), (SignOn("ci", "https://i"),)
     ),
-    cells.ConfirmDirectory(),
+    ConfirmDirectory(),
     SetShardChange(ShardChange(5, ShardMap(2, "customer", ("home", "c2"), b"\0\1", 7))),
     StoreShardMap(ShardMap(2, "customer", ("home", "c2"), b"\0\1", 7), True),
-    cells.RecordCellClusters((cells.CellCluster("c2", "b2", 1, 7, ("a1",)),)),
-    cell_split_table.BeginSplit("c2", ("blue", "red"), ("a:7001", "b:7001")),
-    cell_split_table.SplitOff(1, ("00ff", "11ee")),
-    cell_split_table.CancelSplit("c2"),
-    cell_split_table.EndSplit(1),
-    cell_split_table.DropMoved(("red",)),
+    RecordCellClusters((CellCluster("c2", "b2", 1, 7, ("a1",)),)),
+    BeginSplit("c2", ("blue", "red"), ("a:7001", "b:7001")),
+    SplitOff(1, ("00ff", "11ee")),
+    CancelSplit("c2"),
+    EndSplit(1),
+    DropMoved(("red",)),
     SetSignOn(
         SignOn("ci", "https://i", "q", "s", "openid", 5, (Grant("sub", "a*", "worker", "red"),))
     ),
@@ -367,8 +422,8 @@ SAMPLES: list[Command] = [
     MeasureJobs(2, [3], [1], [40_000], [1 << 33], [5]),
     NoteJobs([Notes("why", {"order": "42"}).text], [1, 0]),
     c.SetLimit("key", "customer", "c42", 3, Rate(4, 5, 6, 7, 8), 9, "a", True, "why", 5, 6),
-    trail.Signed("ann (k1)", msgspec.msgpack.encode(c.DrainWorker(1))),
-    trail.NoteAct("ann (k1)", "hand over", "n2"),
+    Signed("ann (k1)", msgspec.msgpack.encode(c.DrainWorker(1))),
+    NoteAct("ann (k1)", "hand over", "n2"),
     c.PostponeJobs(1, [c.JobPostponement(2, 3, 4, "why", "l")]),
     NoteStreaming(1, 2),
     EraseWork([2], [1], [1], {2: "k"}, ["r"], ("f",), "red", "ann (k1)"),
@@ -487,28 +542,24 @@ SAMPLES: list[Command] = [
     TagTemplate("report", "golden", 1),
     ShareTemplate("report", ("red",)),
     DeleteTemplate("report", 2),
-    applications.StoreVersion(
-        Version("shop@1", "r", b"{}", OUTLINE, ("q",), ("k",), "ann", 1, 2, 3, 4)
-    ),
-    applications.SwitchVersion(
+    StoreVersion(Version("shop@1", "r", b"{}", OUTLINE, ("q",), ("k",), "ann", 1, 2, 3, 4)),
+    SwitchVersion(
         "shop",
         1,
         "shop@1",
         ("q",),
         (Owned("schedule", "s", "shop:s", 2, True),),
-        (applications.ReadRow("rule", "r", 3),),
+        (ReadRow("rule", "r", 3),),
         (DeleteRule("r"),),
     ),
-    applications.DeployRelease(
-        applications.SwitchVersion("shop", 1, "shop@1", pools=("shop@2",)), ("arguments:ship",)
-    ),
-    applications.PromoteRelease(applications.SwitchVersion("shop", 1, "shop@1"), ("absent:ship",)),
-    applications.AdmitCanary("shop", "r"),
-    applications.RetireReleases("shop", ("r",)),
-    applications.PinVersion("shop", "shop@1"),
-    applications.DeleteApplication("shop", 1),
-    applications.CountAttempts("shop@1", 1, 2),
-    applications.ChooseGraphs((1,), True),
+    DeployRelease(SwitchVersion("shop", 1, "shop@1", pools=("shop@2",)), ("arguments:ship",)),
+    PromoteRelease(SwitchVersion("shop", 1, "shop@1"), ("absent:ship",)),
+    AdmitCanary("shop", "r"),
+    RetireReleases("shop", ("r",)),
+    PinVersion("shop", "shop@1"),
+    DeleteApplication("shop", 1),
+    CountAttempts("shop@1", 1, 2),
+    ChooseGraphs((1,), True),
     UpdateRuns((1,)),
     NoteInput("s", 1, "u", 2, 3, "load"),
     SkipIntervals("s", [1]),

@@ -3,7 +3,7 @@
 import pytest
 
 from cluster.machine.apply import Strictness
-from cluster.machine.workflows import advancing as items
+from cluster.machine.reducers.workflows import advancing as items
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -21,8 +21,8 @@ from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.storage.snapshot_columns import job_columns
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.storage.snapshot_columns import job_columns
 from cluster.utils.fast_zlib import decompress
 
 Checksums = dict[str, str]

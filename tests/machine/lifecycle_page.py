@@ -5,7 +5,7 @@ PYTHONPATH=. python tests/machine/lifecycle_page.py
 
 from pathlib import Path
 
-from cluster.machine.jobs.lifecycle import LIFECYCLE, REASON, STATUS
+from cluster.machine.stored.jobs.lifecycle import LIFECYCLE, REASON, STATUS
 
 PAGE = Path(__file__).parents[2] / "docs" / "use" / "jobs.md"
 HEADING = "## The life of a job\n"  # The last section. Everything after it is generated.

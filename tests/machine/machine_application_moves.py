@@ -5,12 +5,25 @@ from machine_values import Move, later, pick, spec_of
 from msgspec.structs import replace
 
 from cluster.machine import commands as c
-from cluster.machine.applications import resource_type as commands
-from cluster.machine.applications.tables import Outline, Owned, TaskCode, Version
 from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_15, LEVEL_16
-from cluster.machine.event_rules import PutRule, Rule
-from cluster.machine.schedules.commands import PutOpenSchedule, UpdateRuns
 from cluster.machine.state import State
+from cluster.machine.stored.applications.commands import (
+    AdmitCanary,
+    Change,
+    ChooseGraphs,
+    CountAttempts,
+    DeleteApplication,
+    DeployRelease,
+    PinVersion,
+    PromoteRelease,
+    RetireReleases,
+    StoreVersion,
+    SwitchVersion,
+)
+from cluster.machine.stored.applications.rows import Outline, Owned, TaskCode, Version
+from cluster.machine.stored.hooks.commands import PutRule
+from cluster.machine.stored.hooks.rows import Rule
+from cluster.machine.stored.schedules.commands import PutOpenSchedule, UpdateRuns
 
 
 def application(state: State, m: Move) -> c.Command | None:
@@ -25,35 +38,35 @@ def application(state: State, m: Move) -> c.Command | None:
         if state.level >= LEVEL_15:
             tasks = {"a": TaskCode("default", (), "", "digest;order")}
             row = replace(row, outline=Outline(("default",), tasks))
-        return commands.StoreVersion(row, row.served if state.level >= LEVEL_15 else ())
+        return StoreVersion(row, row.served if state.level >= LEVEL_15 else ())
     flow_id = pick([*state.tables.workflows.by_id], m.d)
     others = {
         1: UpdateRuns((flow_id,)),
-        2: commands.PinVersion(name, version * (m.d % 2)),
-        3: commands.CountAttempts(version, m.a, m.d),
-        4: commands.ChooseGraphs((flow_id,), bool(m.d % 2)),
-        5: commands.DeleteApplication(name),
+        2: PinVersion(name, version * (m.d % 2)),
+        3: CountAttempts(version, m.a, m.d),
+        4: ChooseGraphs((flow_id,), bool(m.d % 2)),
+        5: DeleteApplication(name),
     }
     if state.level >= LEVEL_15 and m.a % 2:
-        others[1] = commands.AdmitCanary(name, f"r{m.d % 3}")
-        others[3] = commands.RetireReleases(name, (f"r{m.d % 3}",))
+        others[1] = AdmitCanary(name, f"r{m.d % 3}")
+        others[3] = RetireReleases(name, (f"r{m.d % 3}",))
         spec = replace(spec_of(m.d), contract="digest;order")
         others[4] = c.SubmitJobs([c.JobGroup(spec, [b"1"])])
-        deploy = commands.DeployRelease(_switch(state, name, version, m), ("arguments:a",))
+        deploy = DeployRelease(_switch(state, name, version, m), ("arguments:a",))
         if state.level >= LEVEL_16 and m.d % 2:
-            deploy = commands.PromoteRelease(deploy.switch, deploy.accepted)
+            deploy = PromoteRelease(deploy.switch, deploy.accepted)
         return others.get(m.c, deploy)
     return others.get(m.c) or _switch(state, name, version, m)
 
 
-def _switch(state: State, name: str, version: str, m: Move) -> commands.SwitchVersion:
+def _switch(state: State, name: str, version: str, m: Move) -> SwitchVersion:
     """Takes over a schedule that other moves use too, and changes or stops it."""
     schedule_id = ("nightly", "s1", "s2")[m.d % 3]
     owned, old = (
         Owned("schedule", schedule_id, schedule_id),
         state.tables.schedules.get(schedule_id),
     )
-    change: commands.Change = PutOpenSchedule(
+    change: Change = PutOpenSchedule(
         schedule_id, spec_of(m.c), b"%d" % m.b, "", 0, later(state, m.d), old is not None,
         plan=PLAIN, overlap=OVERLAPS[m.a % 6],
     )  # fmt: skip
@@ -63,4 +76,4 @@ def _switch(state: State, name: str, version: str, m: Move) -> commands.SwitchVe
     changes = (change, PutRule(Rule("declared", "paid:*", b"{}")))
     pools = (f"{name}@{1 - m.b % 2}",) if state.level >= LEVEL_15 and m.d % 2 else ()
     owned = replace(owned, kept_for="".join(pools))
-    return commands.SwitchVersion(name, revision, version, (), (owned,), (), changes, (), pools)
+    return SwitchVersion(name, revision, version, (), (owned,), (), changes, (), pools)

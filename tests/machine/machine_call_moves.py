@@ -6,11 +6,11 @@ from msgspec.structs import replace
 from cluster.machine import commands as c
 from cluster.machine import feature_level_support
 from cluster.machine.base.feature_levels import LEVEL_18, LEVEL_19
-from cluster.machine.durable.step_journal import AdvanceFunctions, Call, Function, Wait
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
-from cluster.machine.jobs.links.commands import Callback, LinkedGroup, Needs
 from cluster.machine.state import State
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Call
+from cluster.machine.stored.durable.rows import Function, Wait
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import Callback, JobKey, KeySet, LinkedGroup, Needs
 
 
 def calling(state: State, m: Move) -> c.Command | None:

@@ -10,10 +10,10 @@ from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.cells import JoinCells
-from cluster.machine.ids_after_restore import failover_command
-from cluster.machine.published_event_table import PublishEvent
+from cluster.machine.reducers.nodes.ids_after_restore import failover_command
 from cluster.machine.state import State
+from cluster.machine.stored.cells.commands import JoinCells
+from cluster.machine.stored.hooks.commands import PublishEvent
 from cluster.recovery.stored_items import import_commands, signal_commands, stored_items
 from cluster.recovery.tail import Tail
 

@@ -5,34 +5,39 @@ from msgspec.structs import replace
 
 from cluster.machine import commands as c
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_18, LEVEL_19
-from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
-from cluster.machine.durable.step_journal import (
-    CLEAN_UP,
-    SELF_SAVED_KINDS,
+from cluster.machine.reducers.durable.views import questions
+from cluster.machine.state import State
+from cluster.machine.stored.durable.commands import (
     AcceptChanges,
     AdvanceFunctions,
+    AnswerQuestion,
     Await,
     Begin,
     Close,
     CloseMailbox,
     Declare,
-    Function,
     GiveBack,
     JournalOperation,
     Leave,
     Publish,
-    Record,
     Renew,
     Reply,
     Save,
+    TellQuestion,
+)
+from cluster.machine.stored.durable.rows import (
+    CLEAN_UP,
+    SELF_SAVED_KINDS,
+    Function,
+    Question,
+    Record,
     Wait,
 )
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.commands import LinkedGroup
-from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.senders_job import SendersJob
-from cluster.machine.mailboxes.table import TOPIC_PREFIX
-from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import LinkedGroup
+from cluster.machine.stored.mailboxes.commands import SendMessage
+from cluster.machine.stored.mailboxes.rows import SendersJob
+from cluster.machine.stored.mailboxes.tables import TOPIC_PREFIX
 
 
 def function(state: State, m: Move) -> c.Command:

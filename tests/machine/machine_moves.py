@@ -26,28 +26,8 @@ from machine_values import (
 )
 from machine_workflow_moves import send_event, workflow
 
-from cluster.machine import cell_split_table, cells, feature_level_support
 from cluster.machine import commands as c
-from cluster.machine.access import api_keys as access
-from cluster.machine.access.api_keys import Key, Role
-from cluster.machine.access.key_activity import KeyUse, StoreKeyUses
-from cluster.machine.access.payload_encryption_keys import SetPayloadKey
-from cluster.machine.access.secrets import BindSecret, SetSecret
-from cluster.machine.access.tenant_records import TenantRecord
-from cluster.machine.access.tenants import CopyTenants, DropTenant, SetQuotas, Tenant
-from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
-from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
-from cluster.machine.alerts.table import (
-    AcknowledgeIncident,
-    Alert,
-    DescribeIncident,
-    EscalateIncident,
-    MoveIncident,
-    NoteSuccess,
-    SetAlert,
-    SetEscalatingAlert,
-)
-from cluster.machine.audit import trail
+from cluster.machine import feature_level_support
 from cluster.machine.base.feature_levels import (
     LEVEL_12,
     LEVEL_13,
@@ -57,55 +37,107 @@ from cluster.machine.base.feature_levels import (
     LEVEL_19,
 )
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
-from cluster.machine.broker_records import DeleteRecords, PutRecord
-from cluster.machine.checkins import Checkin, CheckinSignal, DeleteCheckin, HearCheckin, PutCheckin
-from cluster.machine.durable.step_journal import AdvanceFunctions
-from cluster.machine.erasures.resource_type import (
+from cluster.machine.feature_level_support import LEVEL_7
+from cluster.machine.state import State
+from cluster.machine.stored.access.commands import (
+    AddKey,
+    BindSecret,
+    EndGrace,
+    KeyUse,
+    OpenAccess,
+    RevokeKey,
+    RotateKey,
+    SetSecret,
+    SetSignOn,
+    StoreKeyUses,
+)
+from cluster.machine.stored.access.rows import Grant, Key, SignOn
+from cluster.machine.stored.alerts.commands import (
+    AcknowledgeIncident,
+    DeleteCheckin,
+    DescribeIncident,
+    EscalateIncident,
+    HearCheckin,
+    MoveIncident,
+    NoteDelivery,
+    NoteSuccess,
+    PutCheckin,
+    SetAlert,
+    SetChannel,
+    SetEscalatingAlert,
+)
+from cluster.machine.stored.alerts.rows import Alert, Channel, Checkin, CheckinSignal
+from cluster.machine.stored.audit.commands import NoteAct, Signed
+from cluster.machine.stored.broker.commands import DeleteRecords, PutRecord
+from cluster.machine.stored.cells.commands import (
+    ConfirmDirectory,
+    CopyDirectory,
+    JoinCells,
+    PlaceTenant,
+    PutCell,
+    RecordCellClusters,
+)
+from cluster.machine.stored.cells.rows import Cell, CellCluster, Placement
+from cluster.machine.stored.durable.commands import AdvanceFunctions
+from cluster.machine.stored.erasures.commands import (
     EraseWork,
     NoteCleanedStore,
     RequestScrub,
     SettleErasedFiles,
 )
-from cluster.machine.event_rules import DeleteRule, PutRule, Rule
-from cluster.machine.feature_level_support import LEVEL_7
-from cluster.machine.incoming_webhooks import DeleteHook, Hook, PutHook
-from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
-from cluster.machine.jobs.checkpoints import SaveCheckpoints
-from cluster.machine.jobs.commands import CancelWithoutCleanUp, CorrectCost, ExpireOfRelease
-from cluster.machine.jobs.dead_letters import RetryFunctions
-from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes
-from cluster.machine.jobs.keys.limit_key_table import (
-    JobKey,
+from cluster.machine.stored.hooks.commands import DeleteHook, DeleteRule, PutHook, PutRule
+from cluster.machine.stored.hooks.rows import Hook, Rule
+from cluster.machine.stored.jobs.commands import (
+    AssignNext,
+    CancelWithoutCleanUp,
+    CorrectCost,
+    ExpireOfRelease,
     KeyColumns,
-    KeyCommand,
     KeyJobs,
-    KeySet,
+    MeasureJobs,
+    NoteJobs,
+    NoteStreaming,
+    RetryFunctions,
+    SaveCheckpoints,
+    SingleJob,
+    SubmitEach,
 )
-from cluster.machine.jobs.keys.outbox_deduplication import numbered_key
-from cluster.machine.jobs.links.commands import AssignNext, Callback, Dependency, LinkedGroup
-from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
-from cluster.machine.jobs.streamed_jobs import NoteStreaming
-from cluster.machine.limits.budget_tables import BudgetPeriod, OpenBudgetPeriod
-from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.lowered_limits import LowerLimits
-from cluster.machine.limits.table import NO_RATE, Budget, Limit, rate_of
-from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
-from cluster.machine.shards import SetShardChange, ShardChange, ShardMap, StoreShardMap
-from cluster.machine.state import State
-from cluster.machine.task_declarations import (
-    Declaration,
-    DeleteDeclaration,
-    LimitScope,
-    PutDeclaration,
-    row_name,
-)
-from cluster.machine.upgrade_restore_clock_commands import (
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import Callback, Dependency, JobKey, KeySet, LinkedGroup
+from cluster.machine.stored.jobs.tables.limit_keys import KeyCommand
+from cluster.machine.stored.jobs.tables.notes import Notes
+from cluster.machine.stored.jobs.tables.outbox_deduplication import numbered_key
+from cluster.machine.stored.limits.commands import LowerLimits, OpenBudgetPeriod, SetBreaker
+from cluster.machine.stored.limits.rows import NO_RATE, Budget, Limit
+from cluster.machine.stored.limits.tables.budgets import BudgetPeriod
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.stored.locks.commands import AcquireLock, ReleaseLock, RenewLock, SizeLock
+from cluster.machine.stored.nodes.commands import (
     BeginFencedLife,
     BeginGeneration,
     SetPublicIdSecret,
 )
-from cluster.machine.workers.job_requirements import Wants
-from cluster.machine.workers.table import ReclaimAttempts, ResizeWorker
+from cluster.machine.stored.shards.commands import SetShardChange, StoreShardMap
+from cluster.machine.stored.shards.rows import ShardChange, ShardMap
+from cluster.machine.stored.splits.commands import (
+    BeginSplit,
+    CancelSplit,
+    DropMoved,
+    EndSplit,
+    SplitOff,
+)
+from cluster.machine.stored.tasks.commands import DeleteDeclaration, PutDeclaration
+from cluster.machine.stored.tasks.rows import Declaration, LimitScope
+from cluster.machine.stored.tasks.tables import row_name
+from cluster.machine.stored.tenants.commands import (
+    CopyTenants,
+    DropTenant,
+    SetPayloadKey,
+    SetQuotas,
+)
+from cluster.machine.stored.tenants.rows import Tenant, TenantRecord
+from cluster.machine.stored.workers.commands import ReclaimAttempts, ResizeWorker
+from quorate.wire.api_keys import Role
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.wire.shards import BUCKETS
 
@@ -435,14 +467,14 @@ def _access(state: State, m: Move) -> c.Command:
     match m.b % 6:
         case 0 | 1:
             first = key if m.c == 1 else Key(key_id, digest, "admin")
-            return access.OpenAccess(first, b"nodes", later(state, m.d))
+            return OpenAccess(first, b"nodes", later(state, m.d))
         case 3 if m.d % 2:
             tasks = (("charge",), (), None)[m.a % 3]
             return BindSecret(("stripe", "red.stripe")[m.a % 2], tasks, b"box" * (m.c % 3))
         case 2 | 3:
-            return access.AddKey(key)
+            return AddKey(key)
         case 4:
-            return access.RotateKey(key_id, digest, later(state, m.d))
+            return RotateKey(key_id, digest, later(state, m.d))
         case _:
             return _other_access(state, m, key_id, role)
 
@@ -452,7 +484,7 @@ def _other_access(state: State, m: Move, key_id: str, role: Role) -> c.Command:
         case 0 if state.level >= 17 and m.c % 2:
             return StoreKeyUses((KeyUse(key_id, state.now_ms, "192.0.2.1"),))
         case 0:
-            return access.EndGrace()
+            return EndGrace()
         case 1:
             return SetQuotas(Tenant(("red", "blue")[m.a % 2], m.c % 3))
         case 2:
@@ -470,12 +502,12 @@ def _other_access(state: State, m: Move, key_id: str, role: Role) -> c.Command:
                 SignOn(("ci", "people")[m.a % 2], "https://i" * (m.c % 2), grants=grants)
             )
         case _:
-            return access.RevokeKey(key_id)
+            return RevokeKey(key_id)
 
 
 def _cells(state: State, m: Move) -> c.Command:
     name, urls = ("home", "c2", "c3")[m.a % 3], ("http://n",) * (m.c % 4 > 0)
-    cell = cells.Cell(name, m.a % 3, urls, version=m.d)
+    cell = Cell(name, m.a % 3, urls, version=m.d)
     match m.b % 6:
         case 1 if state.level >= 17 and m.c % 2:
             names = ("home", "c2")[: m.a % 3]
@@ -485,13 +517,13 @@ def _cells(state: State, m: Move) -> c.Command:
                 return SetShardChange(ShardChange(m.d, row) if m.c % 4 == 1 else None)
             return StoreShardMap(row, m.c % 4 == 1)
         case 0 | 1:
-            return cells.PutCell(name, urls, m.d == 0)
+            return PutCell(name, urls, m.d == 0)
         case 2:
-            return cells.PlaceTenant(("red", "blue")[m.d % 2], name)
+            return PlaceTenant(("red", "blue")[m.d % 2], name)
         case 3 if m.c % 2:
-            return cells.RecordCellClusters((cells.CellCluster(name, f"i{m.c}", m.a, m.d),))
+            return RecordCellClusters((CellCluster(name, f"i{m.c}", m.a, m.d),))
         case 3:
-            return cells.JoinCells(cell, cells.Cell("home", 0, urls), b"nodes")
+            return JoinCells(cell, Cell("home", 0, urls), b"nodes")
         case 4 if m.c % 3 == 2:
             record = TenantRecord(
                 "red", m.d, m.a % 4 == 0, True, b"box", jobs_max=m.a % 2, weight=2
@@ -499,19 +531,19 @@ def _cells(state: State, m: Move) -> c.Command:
             return CopyTenants((record,))
         case 4:
             keys = (Key("k0", bytes(32), ("admin", "viewer")[m.d % 2]),) * (m.c % 2)
-            return cells.CopyDirectory((cell,), (cells.Placement("red", name, m.d),), keys)
+            return CopyDirectory((cell,), (Placement("red", name, m.d),), keys)
         case _:
-            return _split(state, m) if m.c % 2 else cells.ConfirmDirectory()
+            return _split(state, m) if m.c % 2 else ConfirmDirectory()
 
 
 def _split(state: State, m: Move) -> c.Command:
     tenants = (("red", "blue")[m.d % 2],)
     return (
-        cell_split_table.BeginSplit(("c2", "c3")[m.a % 2], tenants, ("n:1",)),
-        cell_split_table.SplitOff(1 + m.a % 2, ("folder",)),
-        cell_split_table.CancelSplit(("c2", "c3")[m.a % 2]),
-        cell_split_table.EndSplit(1 + m.a % 2),
-        cell_split_table.DropMoved(tenants),
+        BeginSplit(("c2", "c3")[m.a % 2], tenants, ("n:1",)),
+        SplitOff(1 + m.a % 2, ("folder",)),
+        CancelSplit(("c2", "c3")[m.a % 2]),
+        EndSplit(1 + m.a % 2),
+        DropMoved(tenants),
     )[m.c // 2 % 5]
 
 
@@ -556,10 +588,10 @@ def _note_jobs(m: Move) -> c.Command:
 def _signed(state: State, m: Move) -> c.Command | None:
     """Wraps a command in an audited `Signed` envelope. Some of these commands may not be signed."""
     if m.d == 0:
-        return trail.NoteAct("ann", "hand over", f"n{m.a}")
+        return NoteAct("ann", "hand over", f"n{m.a}")
     makers = (_control, _cancel, _retry, _purge, _drain, _access, *SCHEDULE_KINDS, _complete)
     inner = makers[m.a % len(makers)](state, m)
-    return None if inner is None else trail.Signed("ann", msgspec.msgpack.encode(inner))
+    return None if inner is None else Signed("ann", msgspec.msgpack.encode(inner))
 
 
 def _change(state: State, m: Move) -> c.Command:

@@ -13,7 +13,7 @@ from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.record_types import FinishedJob
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
-from cluster.machine.command_results import Result
+from cluster.machine.base.command_results import Result
 from cluster.machine.commands import decode_batch, encode_batch
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.state import State

@@ -9,25 +9,23 @@ from cluster.machine import commands as c
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
 from cluster.machine.base.schedule_timing_types import Gap, MissedRange, TimingPlan, Trigger
 from cluster.machine.feature_level_support import LEVEL_13
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
-from cluster.machine.jobs.links.commands import Callback, DatedGroup, Needs, SubmitDated
-from cluster.machine.schedules.commands import (
+from cluster.machine.state import State
+from cluster.machine.stored.jobs.commands import DatedGroup, SubmitDated
+from cluster.machine.stored.jobs.rows import OVERLAPS, Callback, JobKey, KeySet, Needs
+from cluster.machine.stored.schedules.commands import (
     CancelBackfill,
     FireDatedSchedule,
     NoteInput,
     NoteOmissions,
-    Omissions,
     PutOpenSchedule,
     PutPipelineSchedule,
-    ScheduledWorkflow,
     SkipIntervals,
     StartDatedBackfill,
     TriggerDatedSchedule,
 )
-from cluster.machine.shared_value_types import OVERLAPS
-from cluster.machine.state import State
-from cluster.machine.tables import ScheduleRow
-from cluster.machine.workflows.commands import Edge, StepPlan, SubmitDatedWorkflow
+from cluster.machine.stored.schedules.rows import Omissions, ScheduledWorkflow, ScheduleRow
+from cluster.machine.stored.workflows.commands import SubmitDatedWorkflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan
 from quorate.wire.schedule_logical_time import LogicalTime
 
 CALENDARS = ("de", "us")

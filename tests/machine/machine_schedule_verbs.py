@@ -2,13 +2,13 @@
 
 from machine_story import Args, Story, show_event, verb
 
-from cluster.machine import calendars as machine_calendars
 from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import MissedRange, TimingPlan, Trigger
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.schedules import calendars as machine_calendars
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
 
 
 def _numbers(args: Args, name: str) -> list[int]:

@@ -13,7 +13,7 @@ from pathlib import Path
 from chaos.ready_rows import ready_rows
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
-from cluster.machine.command_results import (
+from cluster.machine.base.command_results import (
     AssignedIds,
     BackfillStarted,
     Done,
@@ -30,10 +30,10 @@ from cluster.machine.command_results import (
 )
 from cluster.machine.commands import Batch, Command, Unreadable, decode_batch, encode_batch
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.recent_history import LAUNCH_KINDS
-from cluster.machine.shared_value_types import ScheduleEvent
+from cluster.machine.reducers.schedules.recent_history import LAUNCH_KINDS
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.schedules.rows import ScheduleEvent
 
 SEPARATOR = "----"
 TOLD_BY_COMMANDS = {"paused", "resumed", "changed", "deleted", "backfill_started"}

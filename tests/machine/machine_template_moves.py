@@ -3,12 +3,11 @@
 from machine_values import QUEUES, Move, pick
 
 from cluster.machine import commands as c
-from cluster.machine.jobs.commands import HoldJobs, Remade, RemakeJobs
-from cluster.machine.jobs.edit_pending_jobs import job_version
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.jobs.edit_pending_jobs import job_version
 from cluster.machine.state import State
-from cluster.machine.templates import (
+from cluster.machine.stored.jobs.commands import HoldJobs, Remade, RemakeJobs
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.templates.commands import (
     ActivateTemplate,
     DeleteTemplate,
     ShareTemplate,

@@ -5,12 +5,12 @@ from typing import Any
 from machine_replicas import dump
 
 from cluster.machine import commands as c
-from cluster.machine.command_results import CreatedId, UndoResult
+from cluster.machine.base.command_results import CreatedId, UndoResult
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.reducers.undo.job_restoration import is_dry_run_reliable, predict_unrestorable
 from cluster.machine.state import State
-from cluster.machine.undo.commands import BeginUndo, Undo
-from cluster.machine.undo.job_restoration import is_dry_run_reliable, predict_unrestorable
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import apply_batch, reloaded
 
 

@@ -6,7 +6,7 @@ from machine_values import Move, pick
 
 from cluster.machine import commands as c
 from cluster.machine.state import State
-from cluster.machine.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
 
 
 def undoing(state: State, m: Move) -> c.Command:

@@ -6,8 +6,9 @@ An id is picked among the existing ids. Some picks are invalid on purpose.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 NONSENSE = (0, -1, 7_777, 1 << 63)
 NAMES = ("mail", "report")

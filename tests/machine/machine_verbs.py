@@ -6,14 +6,21 @@ from machine_story import Args, Story, verb
 from cluster.machine import commands as c
 from cluster.machine import snapshot, views
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import CorrectCost
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
-from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.table import NO_RATE, rate_of
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import CorrectCost, KeyJobs
+from cluster.machine.stored.jobs.requirements import AMOUNT_SCALE, Wants
+from cluster.machine.stored.jobs.rows import (
+    Callback,
+    Dependency,
+    JobKey,
+    JobSpec,
+    KeySet,
+    LinkedGroup,
+)
+from cluster.machine.stored.limits.commands import SetBreaker
+from cluster.machine.stored.limits.rows import NO_RATE
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 ON_CONFLICT = {"return": 0, "reject": 1, "replace": 2}
 

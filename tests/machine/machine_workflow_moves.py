@@ -6,15 +6,11 @@ from machine_values import Move, pick, spec_of
 
 from cluster.machine import commands as c
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
-from cluster.machine.jobs.links.commands import Callback, Needs
-from cluster.machine.published_event_table import MakeRoomForEvent, PublishEvent, SendEvent
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import (
-    MAP_ITEM_REF,
+from cluster.machine.stored.hooks.commands import MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.stored.jobs.rows import Callback, JobKey, JobSpec, KeySet, Needs
+from cluster.machine.stored.workflows.commands import (
     CancelWorkflow,
-    Edge,
     EvictWorkflows,
     LimitFanOuts,
     MarkStep,
@@ -23,14 +19,18 @@ from cluster.machine.workflows.commands import (
     RerunSteps,
     RerunWithGraph,
     RetryWorkflow,
-    StepPlan,
     SubmitWorkflow,
     TakeCurrentGraph,
+)
+from cluster.machine.stored.workflows.output_conditions import Condition
+from cluster.machine.stored.workflows.rows import (
+    MAP_ITEM_REF,
+    Edge,
+    StepPlan,
     Wait,
     input_ref,
     outcome_ref,
 )
-from cluster.machine.workflows.output_conditions import Condition
 
 ENDS: tuple[Any, ...] = ("success", "failure", "ended")
 

@@ -3,22 +3,19 @@
 from machine_story import Args, Story, verb
 
 from cluster.machine.commands import CompleteJobs, RegisterWorker
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.commands import AssignNext, Callback
-from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
-from cluster.machine.published_event_table import SendEvent
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workflows.commands import (
-    MAP_ITEM_REF,
+from cluster.machine.stored.hooks.commands import SendEvent
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import AssignNext
+from cluster.machine.stored.jobs.rows import Callback, JobSpec
+from cluster.machine.stored.locks.commands import AcquireLock, ReleaseLock, RenewLock, SizeLock
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import (
     CancelWorkflow,
-    Edge,
     PauseWorkflow,
     RetryWorkflow,
-    StepPlan,
     SubmitWorkflow,
-    Wait,
-    outcome_ref,
 )
+from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan, Wait, outcome_ref
 
 EDGES = {"": "success", "!": "failure", "?": "ended"}
 

@@ -5,13 +5,10 @@ from functools import partial
 
 from cluster.machine import commands as c
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import (
-    MAP_ITEM_REF,
-    Edge,
-    StepPlan,
-)
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan
 from tests.machine_driver import apply_batch
 
 WORKER = WorkerSpec("w", 99, ("*",), ())

@@ -9,10 +9,8 @@ from cluster.actors.payloads.command_encryption import PayloadSealer
 from cluster.actors.payloads.encryption_envelopes import TenantCipher
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.access.tenants import DropTenant
 from cluster.machine.apply import apply
-from cluster.machine.audit.trail import Signed
-from cluster.machine.command_results import DONE, Rejected
+from cluster.machine.base.command_results import DONE, Rejected
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9
 from cluster.machine.snippets import (  # type: ignore[import-not-found]
     DeleteSnippet,
@@ -21,6 +19,8 @@ from cluster.machine.snippets import (  # type: ignore[import-not-found]
     Snippets,
 )
 from cluster.machine.state import State
+from cluster.machine.stored.audit.commands import Signed
+from cluster.machine.stored.tenants.commands import DropTenant
 from cluster.services.base.errors import problem_from_rejection
 
 

@@ -7,63 +7,113 @@ from machine_replicas import book
 from msgspec.structs import replace
 
 from cluster.machine import commands as c
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess, RevokeKey
-from cluster.machine.access.key_activity import KeyUse, StoreKeyUses
-from cluster.machine.access.tenants import DropTenant
-from cluster.machine.alerts.table import Alert, MoveIncident, SetAlert
-from cluster.machine.applications import resource_type as apps
-from cluster.machine.applications.tables import Outline, StepCode, TaskCode, Version
+from cluster.machine.base.command_results import PerJobCodes, Rejected, Settled, UndoResult
 from cluster.machine.base.feature_levels import LEVEL_17
-from cluster.machine.broker_records import PutRecord
-from cluster.machine.command_results import PerJobCodes, Rejected, Settled, UndoResult
-from cluster.machine.durable import step_journal as journal
-from cluster.machine.durable.repair_decisions import (
-    Decision,
-    WorkflowDecision,
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from cluster.machine.invariants import check_invariants
+from cluster.machine.reducers.dead_letters.retry_and_purge import plan_retry
+from cluster.machine.reducers.journals.repair_decisions import (
     function_checksum,
     restoration_checksum,
     workflow_checksum,
 )
-from cluster.machine.durable.steps_kept_on_retry import REPEAT, plan_trim
-from cluster.machine.erasures.resource_type import (
+from cluster.machine.reducers.journals.steps_kept_on_retry import plan_trim
+from cluster.machine.reducers.undo.job_restoration import UndoPageData, plan_restoration
+from cluster.machine.state import State
+from cluster.machine.stored.access.commands import (
+    AddKey,
+    KeyUse,
+    OpenAccess,
+    RevokeKey,
+    StoreKeyUses,
+)
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.alerts.commands import MoveIncident, SetAlert
+from cluster.machine.stored.alerts.rows import Alert
+from cluster.machine.stored.applications.commands import (
+    AdmitCanary,
+    PromoteRelease,
+    StoreVersion,
+    SwitchVersion,
+)
+from cluster.machine.stored.applications.rows import Outline, StepCode, TaskCode, Version
+from cluster.machine.stored.broker.commands import PutRecord
+from cluster.machine.stored.durable import rows as journal
+from cluster.machine.stored.durable.commands import (
+    AdvanceFunctions,
+    Await,
+    Begin,
+    Call,
+    Declare,
+    Leave,
+    Renew,
+    Save,
+)
+from cluster.machine.stored.durable.rows import (
+    REPEAT,
+    Decision,
+    FailedTries,
+    Function,
+    Record,
+    Wait,
+    WorkflowDecision,
+)
+from cluster.machine.stored.erasures.commands import (
     EraseWork,
     NoteCleanedStore,
     RequestScrub,
     SettleErasedFiles,
 )
-from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.invariants import check_invariants
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
-from cluster.machine.jobs.commands import CorrectCost, JobPostponement
-from cluster.machine.jobs.dead_letters import RetryFunctions, plan_retry
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.jobs.links.commands import Callback, LinkedGroup, Needs
-from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
-from cluster.machine.jobs.storage.submit_commands import (
+from cluster.machine.stored.hooks.commands import PublishEvent
+from cluster.machine.stored.hooks.rows import EventOrigin
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import (
+    CorrectCost,
+    JobPostponement,
+    KeyJobs,
+    MeasureJobs,
+    RetryFunctions,
+    SingleJob,
+    SubmitEach,
+)
+from cluster.machine.stored.jobs.rows import (
     ON_CONFLICT_AFTER,
     ON_CONFLICT_CACHE,
     ON_CONFLICT_REPLACE,
+    Callback,
+    JobChanges,
+    JobKey,
+    JobSpec,
+    KeyChange,
+    KeySet,
+    LinkedGroup,
+    Needs,
 )
-from cluster.machine.limits.budget_tables import BudgetPeriod, OpenBudgetPeriod
-from cluster.machine.limits.lowered_limits import LowerLimits
-from cluster.machine.limits.table import Budget, Limit, LimitSubject, rate_of
-from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.table import TOPIC_PREFIX
-from cluster.machine.published_event_table import EventOrigin, PublishEvent
-from cluster.machine.schedules.commands import (
-    FireDatedSchedule,
-    PutPipelineSchedule,
-    ScheduledWorkflow,
+from cluster.machine.stored.limits.commands import LowerLimits, OpenBudgetPeriod
+from cluster.machine.stored.limits.rows import Budget, Limit, LimitSubject
+from cluster.machine.stored.limits.tables.budgets import BudgetPeriod
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.stored.mailboxes.commands import SendMessage
+from cluster.machine.stored.mailboxes.tables import TOPIC_PREFIX
+from cluster.machine.stored.schedules.commands import FireDatedSchedule, PutPipelineSchedule
+from cluster.machine.stored.schedules.rows import ScheduledWorkflow
+from cluster.machine.stored.shards.commands import SetShardChange, StoreShardMap
+from cluster.machine.stored.shards.rows import ShardChange, ShardMap
+from cluster.machine.stored.tasks.commands import PutDeclaration
+from cluster.machine.stored.tasks.rows import Declaration, LimitScope
+from cluster.machine.stored.tenants.commands import DropTenant
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows import rows as flows
+from cluster.machine.stored.workflows.commands import (
+    CancelWorkflow,
+    EvictWorkflows,
+    RerunSteps,
+    RerunWithGraph,
+    RetryWorkflow,
+    SubmitWorkflow,
 )
-from cluster.machine.shards import SetShardChange, ShardChange, ShardMap, StoreShardMap
-from cluster.machine.shared_value_types import JobChanges, JobSpec, KeyChange, WorkerSpec
-from cluster.machine.state import State
-from cluster.machine.task_declarations import Declaration, LimitScope, PutDeclaration
-from cluster.machine.undo.commands import BeginUndo, Undo
-from cluster.machine.undo.job_restoration import UndoPageData, plan_restoration
-from cluster.machine.workflows import commands as flows
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan, Workflow
 from cluster.services.repairs.step_selection import steps_of_rerun, steps_of_retry
 from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.durable import REPLAY_DIVERGED
@@ -72,8 +122,8 @@ from quorate.wire.shards import BUCKETS
 
 WORKER_ID = 1
 WORK = JobSpec("work", max_retries=0)
-CHARGE = journal.Record(b'"charge"', journal.COMPLETED, b"1")
-REPLY_WAIT = journal.Wait(1, b'"reply"', 0, ("reply",))
+CHARGE = Record(b'"charge"', journal.COMPLETED, b"1")
+REPLY_WAIT = Wait(1, b'"reply"', 0, ("reply",))
 SENDER = "ann (k1)"
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
@@ -128,13 +178,13 @@ class Run:
 
     def start_function(self, job_id: int) -> int:
         """Starts an attempt of a durable function that cleans up."""
-        self.advance(self.start(job_id), journal.Declare, True, "")
+        self.advance(self.start(job_id), Declare, True, "")
         return job_id
 
     def suspend(self, job_id: int, run_at_ms: int = 0, *fields: Any) -> None:
         records = self.state.tables.functions.by_job[job_id].records
         known = sum(each.kind not in journal.SELF_SAVED_KINDS for each in records)
-        self.advance(job_id, journal.Leave, known, run_at_ms, *fields)
+        self.advance(job_id, Leave, known, run_at_ms, *fields)
 
     def report_stop(self, job_id: int) -> None:
         """Reports the end of a cancelled first attempt."""
@@ -160,13 +210,13 @@ class Run:
         attempt = self.state.tables.jobs[job_id].attempt
         row = self.state.tables.functions.find(job_id)
         number = row.move_number + 1 if row is not None and row.attempt == attempt else 1
-        self.tell(journal.AdvanceFunctions(WORKER_ID, [kind(job_id, attempt, number, *fields)]))
+        self.tell(AdvanceFunctions(WORKER_ID, [kind(job_id, attempt, number, *fields)]))
 
     def call(self, job_id: int, undo: Callback | None = None) -> int:
         """Lets a function call a job after its first step, and starts that job."""
         child_id = self.state.next_job_id
-        wait = journal.Wait(child_id, b'"call %d"' % child_id, began=1)
-        self.advance(job_id, journal.Call, wait, [LinkedGroup(WORK, [b"1"])], None, undo)
+        wait = Wait(child_id, b'"call %d"' % child_id, began=1)
+        self.advance(job_id, Call, wait, [LinkedGroup(WORK, [b"1"])], None, undo)
         return self.start(child_id)
 
     def decide(self, job_id: int, **options: Any) -> Decision:
@@ -181,13 +231,13 @@ class Run:
         return self.state.tables.workflows.by_id[workflow_id]
 
 
-def step(name: str, *after: flows.Edge, **options: Any) -> flows.StepPlan:
-    return flows.StepPlan(name, WORK, (b"1",), after=after, **options)
+def step(name: str, *after: Edge, **options: Any) -> StepPlan:
+    return StepPlan(name, WORK, (b"1",), after=after, **options)
 
 
 def retry_from_first_step(run: Run) -> None:
     job_id = run.start_new()
-    run.advance(job_id, journal.Save, CHARGE)
+    run.advance(job_id, Save, CHARGE)
     run.fail(run.call(job_id))
     run.fail(job_id)
     run.tell(RetryFunctions([job_id], keeps=0, decisions={job_id: run.decide(job_id, keeps=0)}))
@@ -195,8 +245,8 @@ def retry_from_first_step(run: Run) -> None:
 
 def repair_stopped_function(run: Run) -> None:
     job_id = run.start_new()
-    run.advance(job_id, journal.Declare, False, "r1")
-    run.advance(job_id, journal.Save, CHARGE)
+    run.advance(job_id, Declare, False, "r1")
+    run.advance(job_id, Save, CHARGE)
     run.complete(run.call(job_id))
     run.complete(run.call(job_id, undo=Callback(WORK)))
     changes = JobChanges(b"2")
@@ -204,14 +254,14 @@ def repair_stopped_function(run: Run) -> None:
         run.fail(job_id, error_type=REPLAY_DIVERGED, retry_at_ms=HOUR_MS)
         decision = run.decide(job_id, changes=changes, keeps_steps=keeps_steps)
         run.tell(c.ChangeJob(job_id, changes, run_at_ms=0, decision=decision))
-        run.advance(run.start(job_id), journal.Declare, False, "r1")
+        run.advance(run.start(job_id), Declare, False, "r1")
 
 
 def undo_cancellation(run: Run) -> None:
     state = run.state
     job_id = run.start_new()
-    run.advance(job_id, journal.Save, CHARGE)
-    run.advance(job_id, journal.Leave, 0, HOUR_MS)
+    run.advance(job_id, Save, CHARGE)
+    run.advance(job_id, Leave, 0, HOUR_MS)
     undo_id = run.tell(BeginUndo("cancel")).number
     run.tell(c.CancelJobs([job_id], undo_id=undo_id))
     (page,) = state.tables.undo_log.restorable_pages(undo_id)
@@ -225,12 +275,12 @@ def undo_cancellation(run: Run) -> None:
 def retry_and_keep_items(run: Run) -> None:
     plans = (
         step("setup"),
-        step("items", flows.Edge(0), items=b"[1,2]", max_parallel=1),
-        step("teardown", flows.Edge(0), flows.Edge(1, "ended"), teardown_of=(0,)),
+        step("items", Edge(0), items=b"[1,2]", max_parallel=1),
+        step("teardown", Edge(0), Edge(1, "ended"), teardown_of=(0,)),
         step("other"),
-        step("skipped", flows.Edge(3, "failure")),
+        step("skipped", Edge(3, "failure")),
     )
-    flow = run.start_workflow(flows.SubmitWorkflow("items", plans))
+    flow = run.start_workflow(SubmitWorkflow("items", plans))
     run.complete(run.start(flow.steps[3].job_id))
     run.complete(run.start(flow.steps[0].job_id))
     for end_item in (run.complete, run.fail):
@@ -238,11 +288,11 @@ def retry_and_keep_items(run: Run) -> None:
     run.complete(run.start(flow.steps[2].job_id))
     read = {flow.id: workflow_checksum(run.state, flow)}
     steps = steps_of_retry(run.state, flow, keeps_items=True)
-    run.tell(flows.RetryWorkflow(flow.id, decision=WorkflowDecision(read, retry=steps)))
+    run.tell(RetryWorkflow(flow.id, decision=WorkflowDecision(read, retry=steps)))
 
 
 def rerun_failed_function(run: Run) -> None:
-    graph = ScheduledWorkflow((step("first"), step("function", flows.Edge(0))))
+    graph = ScheduledWorkflow((step("first"), step("function", Edge(0))))
     run.tell(
         PutPipelineSchedule(
             "hourly", WORK, b"{}", "", HOUR_MS, HOUR_MS, workflow=graph, keep_runs=9
@@ -251,8 +301,8 @@ def rerun_failed_function(run: Run) -> None:
     flow = run.start_workflow(c.TriggerSchedule("hourly"))
     run.complete(run.start(flow.steps[0].job_id))
     job_id = flow.steps[1].job_id
-    for kind in (flows.RerunSteps, flows.RerunWithGraph):
-        run.advance(run.start(job_id), journal.Save, CHARGE)
+    for kind in (RerunSteps, RerunWithGraph):
+        run.advance(run.start(job_id), Save, CHARGE)
         run.fail(job_id)
         command = kind((flow.id,), only_failed=True)
         decision = WorkflowDecision(
@@ -265,17 +315,17 @@ def rerun_failed_function(run: Run) -> None:
 
 def receive_and_clone(run: Run) -> None:
     job_id = run.start_new()
-    run.tell(flows.SubmitWorkflow("waits", (step("paid", wait=flows.Wait("paid", HOUR_MS)),)))
+    run.tell(SubmitWorkflow("waits", (step("paid", wait=flows.Wait("paid", HOUR_MS)),)))
     for number, name in enumerate(("paid", f"{TOPIC_PREFIX}notes"), 1):
-        run.advance(job_id, journal.Await, journal.Wait(number, b'"%d"' % number, 0, (name,)))
+        run.advance(job_id, Await, Wait(number, b'"%d"' % number, 0, (name,)))
     for payload in (b"1", b"2", b"3"):
         run.tell(PublishEvent("paid", payload, HOUR_MS, sent_by=SENDER))
         run.tell(SendMessage(job_id, WORK.queue, "notes", payload, sent_by=SENDER))
     row = run.state.tables.functions.by_job[job_id]
     records = tuple(replace(each, attempt=0) for each in row.records)
-    trim = plan_trim(run.state, journal.Function(0, records), len(records))
-    begin = journal.Begin(0, 0, 0, records, trim=trim)
-    run.tell(c.SubmitJobs([c.JobGroup(WORK, [b"1"])]), journal.AdvanceFunctions(0, [begin]))
+    trim = plan_trim(run.state, Function(0, records), len(records))
+    begin = Begin(0, 0, 0, records, trim=trim)
+    run.tell(c.SubmitJobs([c.JobGroup(WORK, [b"1"])]), AdvanceFunctions(0, [begin]))
 
 
 def debounce(run: Run) -> None:
@@ -291,13 +341,13 @@ def end_attempts(run: Run) -> None:
     failure = c.JobFailure(run.start_new(), 1, "E", "", 0)
     run.tell(c.FailByOutage(WORKER_ID, [failure], is_final=True))
     job_id = run.start_new(replace(WORK, name="once"))
-    run.advance(job_id, journal.Save, CHARGE)
+    run.advance(job_id, Save, CHARGE)
     run.fail(job_id, outcome="lost")
     assert job_id in run.state.tables.dead
 
 
 def erase(run: Run) -> None:
-    flow = run.start_workflow(flows.SubmitWorkflow("erased", (step("only"),)))
+    flow = run.start_workflow(SubmitWorkflow("erased", (step("only"),)))
     failed_id = run.start(flow.steps[0].job_id)
     run.fail(failed_id)
     group = c.JobGroup(
@@ -326,12 +376,10 @@ def erase(run: Run) -> None:
 
 
 def promote_first_release(run: Run) -> None:
-    run.tell(apps.StoreVersion(Version("shop@1", "r1", b"{}", Outline(("default",)), (), ())))
-    run.tell(apps.AdmitCanary("shop", "r1"))
-    switch = apps.SwitchVersion(
-        "shop", run.state.tables.applications.find("shop").version, "shop@1"
-    )
-    run.tell(apps.PromoteRelease(switch, accepted=("arguments:work",)))
+    run.tell(StoreVersion(Version("shop@1", "r1", b"{}", Outline(("default",)), (), ())))
+    run.tell(AdmitCanary("shop", "r1"))
+    switch = SwitchVersion("shop", run.state.tables.applications.find("shop").version, "shop@1")
+    run.tell(PromoteRelease(switch, accepted=("arguments:work",)))
 
 
 def evict_session(run: Run) -> None:
@@ -408,8 +456,8 @@ def spend_budgets(run: Run) -> None:
 
 def undo_without_budget(run: Run) -> None:
     undo = Callback(WORK, needs=Needs(keys=KeySet((JobKey("tokens", "ann", 2),))))
-    plans = step("book", undo=undo), step("pay", flows.Edge(0))
-    flow = run.start_workflow(flows.SubmitWorkflow("refunded", plans))
+    plans = step("book", undo=undo), step("pay", Edge(0))
+    flow = run.start_workflow(SubmitWorkflow("refunded", plans))
     run.complete(run.start(flow.steps[0].job_id))
     run.fail(run.start(flow.steps[1].job_id))
     run.start(flow.steps[0].undo_id)
@@ -434,22 +482,22 @@ def count_steps(run: Run) -> None:
     run.tell(c.SetLimit("key", "api", rate=rate_of(100, DAY_MS, 100)))
     key = JobKey("api", "steps")
     stepping = run.start_function(run.submit(WORK, key))
-    run.tell(journal.AdvanceFunctions(WORKER_ID, [], tokens=((stepping, 1),)))
+    run.tell(AdvanceFunctions(WORKER_ID, [], tokens=((stepping, 1),)))
     job_id = run.start_function(run.submit(replace(WORK, max_retries=1), key))
-    run.advance(job_id, journal.Save, CHARGE)
+    run.advance(job_id, Save, CHARGE)
     run.fail(job_id, retry_at_ms=1)
     run.suspend(run.start_function(job_id), DAY_MS)
     run.report_cost(job_id, "api", 5)
     renewed = run.start_function(run.submit(WORK, key))
     run.report_cost(renewed, "api", 4)
-    run.advance(renewed, journal.Renew, b"2")
+    run.advance(renewed, Renew, b"2")
     repeated = run.start_function(run.submit(WORK, key))
-    run.advance(repeated, journal.Save, CHARGE)
+    run.advance(repeated, Save, CHARGE)
     run.fail(repeated)
     decisions = {repeated: run.decide(repeated, keeps=0)}
     run.tell(RetryFunctions([repeated], keeps=0, decisions=decisions))
     cleaning = run.start_function(run.submit(replace(WORK, max_retries=1), key))
-    run.advance(cleaning, journal.Save, CHARGE)
+    run.advance(cleaning, Save, CHARGE)
     run.fail(cleaning, retry_at_ms=DAY_MS)
     run.tell(c.CancelJobs([cleaning]))
     run.start(cleaning)
@@ -460,25 +508,25 @@ def probe_with_steps(run: Run) -> None:
     breakers = run.state.tables.breakers
     run.tell(c.SetLimit("task", "probed", breaker=1, probe_ms=1_000))
     stepping, postponed, cleaning = [run.start_function(run.submit(spec)) for _ in range(3)]
-    run.advance(cleaning, journal.Save, CHARGE)
+    run.advance(cleaning, Save, CHARGE)
     run.suspend(cleaning, DAY_MS)
     run.tell(LowerLimits(stepping, 1, counts_for_breakers=True))
     failure = c.JobFailure(postponed, 1, "ConnectionError", "", 0)
     run.tell(c.FailByOutage(WORKER_ID, [failure], not_before_ms=(DAY_MS,)))
     first_probe = start_waiting_probe(run, spec)
     start_waiting_probe(run, spec)
-    run.advance(first_probe, journal.Save, CHARGE)
+    run.advance(first_probe, Save, CHARGE)
     assert not breakers.open
     run.tell(LowerLimits(stepping, 1, counts_for_breakers=True))
     start_waiting_probe(run, spec)
     run.tell(c.CancelJobs([cleaning]))
-    run.advance(run.start_function(cleaning), journal.Save, replace(CHARGE, name=b'"refund"'))
+    run.advance(run.start_function(cleaning), Save, replace(CHARGE, name=b'"refund"'))
     assert breakers.open[LimitSubject("breaker", "probed")].probe_waits
 
 
 def start_waiting_probe(run: Run, spec: JobSpec) -> int:
     job_id = run.start_function(run.submit(spec))
-    run.advance(job_id, journal.Await, REPLY_WAIT)
+    run.advance(job_id, Await, REPLY_WAIT)
     return job_id
 
 
@@ -486,8 +534,8 @@ def retain_locks(run: Run) -> None:
     spec, key = replace(WORK, name="exclusive"), JobKey("account", "ann")
     run.tell(c.SetLimit("key", "account", concurrency=1))
     holder = run.start_function(run.submit(spec, key, locks=("ledger",)))
-    run.advance(holder, journal.Save, CHARGE)
-    tries = journal.FailedTries((WORKER_ID,), is_last=True)
+    run.advance(holder, Save, CHARGE)
+    tries = FailedTries((WORKER_ID,), is_last=True)
     run.suspend(holder, 0, tries, True)
     run.suspend(run.start_function(holder), DAY_MS, tries, True)
     run.submit(spec, locks=("ledger",))
@@ -502,9 +550,9 @@ def run_two_releases(run: Run) -> None:
         limits = (Limit("task", "print", concurrency=concurrency),)
         outline = Outline(("paper",), tasks, limits=limits)
         version = Version(f"press@{number}", f"r{number}", b"{}", outline, ("paper",), ())
-        run.tell(apps.StoreVersion(version))
+        run.tell(StoreVersion(version))
     revision = run.state.tables.applications.find("press").version
-    run.tell(apps.SwitchVersion("press", revision, "press@1", ("paper",)))
+    run.tell(SwitchVersion("press", revision, "press@1", ("paper",)))
     run.tell(c.RegisterWorker(WorkerSpec("new", 1, ("paper",), (), {VERSION_LABEL: "press@2"})))
     spec = JobSpec("print", "paper")
     run.start_new(spec)
@@ -528,14 +576,14 @@ def limit_retries(run: Run) -> None:
 
 def lose_job_with_saved_time(run: Run) -> None:
     job_id = run.start_function(run.submit())
-    run.advance(job_id, journal.Save, replace(CHARGE, event_number=journal.TIME_MARK))
+    run.advance(job_id, Save, replace(CHARGE, event_number=journal.TIME_MARK))
     run.fail(job_id, outcome="lost")
     assert job_id in run.state.tables.dead
 
 
 def reach_total_timeout(run: Run) -> None:
     job_id = run.start_function(run.submit(deadline_ms=run.state.now_ms + MINUTE_MS))
-    run.advance(job_id, journal.Save, CHARGE)
+    run.advance(job_id, Save, CHARGE)
     run.pass_time(MINUTE_MS)
     run.fail(job_id, outcome="timeout")
     assert run.state.tables.jobs[job_id].state == lifecycle.READY
@@ -544,16 +592,16 @@ def reach_total_timeout(run: Run) -> None:
 def call_booking(run: Run, caller_id: int) -> int:
     """Lets a function make its only call, which streams. Returns the id of the called job."""
     attempt = run.state.tables.jobs[caller_id].attempt
-    wait = journal.Wait(attempt, b'"book"', name_digest="b00c")
-    call = journal.Call(caller_id, attempt, 1, wait, [LinkedGroup(WORK, [b"1"])], streams_after=2)
-    run.tell(journal.AdvanceFunctions(WORKER_ID, [call]))
+    wait = Wait(attempt, b'"book"', name_digest="b00c")
+    call = Call(caller_id, attempt, 1, wait, [LinkedGroup(WORK, [b"1"])], streams_after=2)
+    run.tell(AdvanceFunctions(WORKER_ID, [call]))
     return run.state.tables.functions.by_job[caller_id].waits[-1].awaited_job
 
 
 def continue_failed_call(run: Run) -> None:
     caller_id = run.start_new()
     child_id = run.start(call_booking(run, caller_id))
-    run.advance(child_id, journal.Save, CHARGE)
+    run.advance(child_id, Save, CHARGE)
     run.fail(child_id)
     run.fail(caller_id)
     run.tell(RetryFunctions([caller_id], decisions={caller_id: run.decide(caller_id)}))
@@ -562,7 +610,7 @@ def continue_failed_call(run: Run) -> None:
 
 def retry_after_cancelled_call(run: Run) -> None:
     caller_id = run.start_new()
-    run.advance(run.start(call_booking(run, caller_id)), journal.Save, CHARGE)
+    run.advance(run.start(call_booking(run, caller_id)), Save, CHARGE)
     run.fail(caller_id)
     run.refuse(RetryFunctions([caller_id]), PerJobCodes([Rejected.STEPS_FOLLOWED]))
     run.tell(RetryFunctions([caller_id], failed_steps=REPEAT))
@@ -580,7 +628,7 @@ def free_keys_of_dead_jobs(run: Run) -> None:
     first = run.start(run.submit(**unique("invoice")))
     run.fail(first)
     second = run.start(run.submit(**unique("invoice")))
-    run.advance(second, journal.Save, CHARGE)
+    run.advance(second, Save, CHARGE)
     run.fail(second)
     assert run.submit(**unique("invoice")) == -second
     run.tell(EraseWork([second], unique_keys={second: "invoice"}))
@@ -593,14 +641,14 @@ def replace_running_job(run: Run) -> None:
     groups = [LinkedGroup(WORK, [b"1"], unique_keys=["report"])]
     run.tell(SendMessage(0, WORK.queue, "notes", b"1", groups=groups))
     assert running in run.state.tables.mailboxes.by_job
-    call = journal.Call(running, 1, 1, journal.Wait(1, b'"itself"'), groups)
-    run.refuse(journal.AdvanceFunctions(WORKER_ID, [call]), PerJobCodes([Rejected.CONFLICT]))
+    call = Call(running, 1, 1, Wait(1, b'"itself"'), groups)
+    run.refuse(AdvanceFunctions(WORKER_ID, [call]), PerJobCodes([Rejected.CONFLICT]))
 
 
 def follow_cancelled_jobs(run: Run) -> None:
     stopping = run.start(run.submit(**unique("stopping")))
     cleaning = run.start_function(run.submit(**unique("cleaning")))
-    run.advance(cleaning, journal.Save, CHARGE)
+    run.advance(cleaning, Save, CHARGE)
     for key, cancelled in (("stopping", stopping), ("cleaning", cleaning)):
         run.tell(c.CancelJobs([cancelled]))
         follower = run.submit(**unique(key))
@@ -634,15 +682,15 @@ def debounce_jobs_with_callbacks(run: Run) -> None:
 
 
 def free_keys_of_workflows(run: Run) -> None:
-    plans = step("first"), step("second", flows.Edge(0))
-    submit = flows.SubmitWorkflow("order", plans, key="order")
+    plans = step("first"), step("second", Edge(0))
+    submit = SubmitWorkflow("order", plans, key="order")
     failed = run.start_workflow(submit)
     dead_id = run.start(failed.steps[0].job_id)
     run.fail(dead_id)
     cancelled = run.start_workflow(submit)
     run.refuse(c.RetryJobs([dead_id]), PerJobCodes([Rejected.CONFLICT]))
     stopping_id = run.start(cancelled.steps[0].job_id)
-    run.tell(flows.CancelWorkflow(cancelled.id))
+    run.tell(CancelWorkflow(cancelled.id))
     last = run.start_workflow(submit)
     assert not last.steps[0].job_id
     run.report_stop(stopping_id)
@@ -652,18 +700,18 @@ def free_keys_of_workflows(run: Run) -> None:
 
 
 def wait_for_evicted_workflow(run: Run) -> None:
-    submit = flows.SubmitWorkflow("export", (step("only"),), key="export")
+    submit = SubmitWorkflow("export", (step("only"),), key="export")
     cancelled = run.start_workflow(submit)
     stopping_id = run.start(cancelled.steps[0].job_id)
-    run.tell(flows.CancelWorkflow(cancelled.id))
+    run.tell(CancelWorkflow(cancelled.id))
     follower = run.start_workflow(submit)
-    run.tell(flows.EvictWorkflows((cancelled.id,)))
+    run.tell(EvictWorkflows((cancelled.id,)))
     run.report_stop(stopping_id)
     assert follower.steps[0].job_id
 
 
 def undo_after_key_was_taken(run: Run) -> None:
-    submit = flows.SubmitWorkflow("quote", (step("only"),), key="quote")
+    submit = SubmitWorkflow("quote", (step("only"),), key="quote")
     job_id = run.start_workflow(submit).steps[0].job_id
     undo_id = run.tell(BeginUndo("cancel", covered=f"job {job_id}")).number
     run.tell(c.CancelJobs([job_id], undo_id=undo_id))
@@ -674,18 +722,18 @@ def undo_after_key_was_taken(run: Run) -> None:
 
 def finish_begun_steps(run: Run) -> None:
     plans = tuple(step(name, undo=Callback(WORK)) for name in ("runs", "waits", "polls", "queued"))
-    late = run.start_workflow(flows.SubmitWorkflow("late", plans, timeout_ms=MINUTE_MS))
+    late = run.start_workflow(SubmitWorkflow("late", plans, timeout_ms=MINUTE_MS))
     running, waiting, polling, _ = [each.job_id for each in late.steps]
     run.start(running)
     run.start_function(waiting)
     run.start(polling)
     run.pass_time(2 * MINUTE_MS)
     run.complete(running)
-    run.advance(waiting, journal.Await, REPLY_WAIT)
+    run.advance(waiting, Await, REPLY_WAIT)
     run.tell(c.PostponeJobs(WORKER_ID, [JobPostponement(polling, 1, DAY_MS)]))
-    cancelled = run.start_workflow(flows.SubmitWorkflow("cancelled", plans))
+    cancelled = run.start_workflow(SubmitWorkflow("cancelled", plans))
     running = run.start(cancelled.steps[0].job_id)
-    run.tell(flows.CancelWorkflow(cancelled.id))
+    run.tell(CancelWorkflow(cancelled.id))
     run.complete(running)
     assert cancelled.steps[0].undo_id
 
@@ -695,11 +743,11 @@ def write_input_in_other_release(run: Run) -> None:
     tasks = {WORK.name: TaskCode(WORK.queue, (), "", contract="c0de")}
     graphs = {"edition": {"bind": StepCode(WORK.name, ("other",), (), "", "")}}
     outline = Outline(("paper",), tasks, graphs=graphs)
-    run.tell(apps.StoreVersion(Version("press@3", "r3", b"{}", outline, ("paper",), ())))
+    run.tell(StoreVersion(Version("press@3", "r3", b"{}", outline, ("paper",), ())))
     worker = WorkerSpec("writer", 1, ("*",), (), {VERSION_LABEL: "press@3"})
     worker_id = run.tell(c.RegisterWorker(worker)).worker_id
-    bind = flows.StepPlan("bind", WORK, (b"[", b"]"), inputs=(0,), after=(flows.Edge(0),))
-    flow = run.start_workflow(flows.SubmitWorkflow("edition", (step("write"), bind)))
+    bind = StepPlan("bind", WORK, (b"[", b"]"), inputs=(0,), after=(Edge(0),))
+    flow = run.start_workflow(SubmitWorkflow("edition", (step("write"), bind)))
     job_ids = [flow.steps[0].job_id]
     run.tell(c.AssignJobs(worker_id, job_ids), c.CompleteJobs(worker_id, job_ids, [1], [b"1"]))
     assert flow.steps[0].writers == ("press@3",)
@@ -710,9 +758,9 @@ def wait_for_new_events(run: Run) -> None:
     run.tell(PublishEvent("approved", b"1", DAY_MS))
     wait = flows.Wait("approved", DAY_MS)
     plans = (step("approved", wait=wait, needs_new_event=True),)
-    assert not run.start_workflow(flows.SubmitWorkflow("approval", plans)).ended_ms
-    plans = step("pack"), step("shipped", flows.Edge(0), wait=flows.Wait("shipped", DAY_MS))
-    submit = flows.SubmitWorkflow("delivery", plans)
+    assert not run.start_workflow(SubmitWorkflow("approval", plans)).ended_ms
+    plans = step("pack"), step("shipped", Edge(0), wait=flows.Wait("shipped", DAY_MS))
+    submit = SubmitWorkflow("delivery", plans)
     flow = run.start_workflow(submit)
     run.start_workflow(submit)  # This run still expects the event in the end.
     run.tell(PublishEvent("shipped", b"1", 1_000, outlasts_ttl=True))

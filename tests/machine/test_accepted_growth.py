@@ -14,28 +14,29 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.durable.questions import AnswerQuestion, Question
-from cluster.machine.durable.step_journal import (
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from cluster.machine.reducers.workflows import advancing, views
+from cluster.machine.state import State
+from cluster.machine.stored.durable.commands import (
     AdvanceFunctions,
+    AnswerQuestion,
     Await,
     Publish,
     Renew,
     Reply,
-    Wait,
 )
-from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.mailboxes.delivery import SendMessage
-from cluster.machine.mailboxes.table import TOPIC_PREFIX
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.state import State
-from cluster.machine.workflows import advancing, table, views
-from cluster.machine.workflows.commands import (
+from cluster.machine.stored.durable.rows import Question, Wait
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.mailboxes.commands import SendMessage
+from cluster.machine.stored.mailboxes.tables import TOPIC_PREFIX
+from cluster.machine.stored.workflows.commands import (
     CancelWorkflow,
     MarkStep,
     RerunSteps,
     RetryWorkflow,
     SubmitWorkflow,
 )
+from cluster.machine.stored.workflows.tables import workflows
 from cluster.state_memory.spilling import Spiller
 from quorate.wire.parsing.encoded_attributes import CACHE_KEY_SUFFIX
 
@@ -215,7 +216,7 @@ def test_a_large_value_leaves_the_memory(
 def test_a_snapshot_restores_a_workflow_from_its_parts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, story: Callable[[State], Commands]
 ) -> None:
-    monkeypatch.setattr(table, "RECORD_BYTES_TARGET", 0)
+    monkeypatch.setattr(workflows, "RECORD_BYTES_TARGET", 0)
     replicas = Replicas(tmp_path)
     replicas.tell(story(replicas.plain))
     loaded = snapshot.load(snapshot.dump(replicas.state))

@@ -11,14 +11,15 @@ from chaos.ready_rows import ready_rows
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import Strictness, apply
-from cluster.machine.base import reducer_registry
+from cluster.machine.base.command_results import Rejected, Result
 from cluster.machine.base.schedule_timing_types import TIME_MS_MAX
-from cluster.machine.command_results import Rejected, Result
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers import registry
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.machine.tables import QUEUES_IDLE_MAX, Job
 from tests.machine_driver import apply_batch
 
@@ -34,7 +35,7 @@ def submit(count: int = 1, spec: JobSpec = MAIL, at_ms: int = 0) -> c.SubmitJobs
     return c.SubmitJobs([c.JobGroup(spec, [b"{}"] * count, at_ms)])
 
 
-def raising(error: type[BaseException]) -> reducer_registry.Reducer:
+def raising(error: type[BaseException]) -> registry.Reducer:
     def reducer(state: State, command: object, effects: Effects) -> Result:
         raise error("broken")
 
@@ -43,7 +44,7 @@ def raising(error: type[BaseException]) -> reducer_registry.Reducer:
 
 def test_a_bug_is_counted_and_spares_other_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Strictness, "raise_bugs", False)
-    monkeypatch.setitem(reducer_registry.REDUCERS, c.TriggerSchedule, raising(KeyError))
+    monkeypatch.setitem(registry.REDUCERS, c.TriggerSchedule, raising(KeyError))
     state = State()
     results, effects = tell(state, submit(), c.TriggerSchedule("s1"), submit())
     assert results[1] is Rejected.INTERNAL
@@ -72,7 +73,7 @@ def test_a_local_error_is_always_raised(
 ) -> None:
     """The other replicas do not get that error, so continuing would make this one diverge."""
     monkeypatch.setattr(Strictness, "raise_bugs", strict)
-    monkeypatch.setitem(reducer_registry.REDUCERS, c.TriggerSchedule, raising(error))
+    monkeypatch.setitem(registry.REDUCERS, c.TriggerSchedule, raising(error))
     with pytest.raises(error):
         apply(State(), c.Batch(1, 1_000, [c.TriggerSchedule("s1")]))
 
@@ -219,7 +220,7 @@ def test_a_bug_after_a_reducer_has_yielded_is_counted_but_a_memory_error_is_rais
         raise errors.pop()
 
     monkeypatch.setattr(Strictness, "raise_bugs", False)
-    monkeypatch.setitem(reducer_registry.REDUCERS, c.TriggerSchedule, reducer)
+    monkeypatch.setitem(registry.REDUCERS, c.TriggerSchedule, reducer)
     state = State()
     results, _ = tell(state, c.TriggerSchedule("s1"), submit())
     assert results[0] is Rejected.INTERNAL

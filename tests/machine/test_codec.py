@@ -6,10 +6,10 @@ from machine_replicas import book
 
 from cluster.machine import commands as c
 from cluster.machine import invariants
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.base.schedule_timing_types import TIME_MS_MAX
-from cluster.machine.command_results import Rejected
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
 
 PACK = msgspec.msgpack.encode
 GOOD = [13, "nobody"]

@@ -19,18 +19,19 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Call, Publish, Reply, Wait
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_13
-from cluster.machine.jobs.links.commands import Callback, LinkedGroup, SubmitLinked
-from cluster.machine.jobs.storage.blocks import block_boundaries
-from cluster.machine.jobs.storage.create_delay_discard import payloads_in_parts
-from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.table import TOPIC_PREFIX
-from cluster.machine.published_event_table import SendEvent
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.jobs.storage.create_delay_discard import payloads_in_parts
+from cluster.machine.reducers.workflows import advancing
 from cluster.machine.state import State
-from cluster.machine.workflows import advancing
-from cluster.machine.workflows.commands import CancelWorkflow, RetryWorkflow, SubmitWorkflow
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Await, Call, Publish, Reply
+from cluster.machine.stored.durable.rows import Wait
+from cluster.machine.stored.hooks.commands import SendEvent
+from cluster.machine.stored.jobs.commands import SubmitLinked
+from cluster.machine.stored.jobs.rows import Callback, JobSpec, LinkedGroup
+from cluster.machine.stored.jobs.storage.blocks import block_boundaries
+from cluster.machine.stored.mailboxes.commands import SendMessage
+from cluster.machine.stored.mailboxes.tables import TOPIC_PREFIX
+from cluster.machine.stored.workflows.commands import CancelWorkflow, RetryWorkflow, SubmitWorkflow
 from cluster.raft_state import RaftState
 
 MIB = 1 << 20

@@ -17,18 +17,21 @@ from chaos.sim.fast_paths import contents, counting, low_thresholds, outcome
 from cluster.actors.dispatch.queues.withheld_credit import WithheldCredit
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.base.command_results import AssignedIds
 from cluster.machine.base.feature_levels import LEVEL_15
-from cluster.machine.command_results import AssignedIds
-from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.jobs.links.commands import AssignNext
-from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
-from cluster.machine.limits.table import NO_RATE, Rate, SetLimit, rate_of
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.undo.commands import BeginUndo, Undo
-from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, SubmitWorkflow
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Save
+from cluster.machine.stored.durable.rows import COMPLETED, Record
+from cluster.machine.stored.jobs.commands import AssignNext, KeyJobs, SingleJob, SubmitEach
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.limits.rows import NO_RATE, Rate
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan
 
 
 class Pair:

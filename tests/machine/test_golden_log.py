@@ -25,11 +25,11 @@ from snapshot_records import records
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base import snapshot_record_splitting
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_18, OLDEST_SERVED_LEVEL
-from cluster.machine.command_results import Rejected
 from cluster.machine.commands import Command
-from cluster.machine.jobs.stable_encoding import encode_stable
-from cluster.machine.shared_value_types import Attempt
+from cluster.machine.stored.jobs.rows import Attempt
+from cluster.machine.stored.stable_encoding import encode_stable
 from tests.machine_driver import reloaded, tell
 
 EARLIER_BYTES = [

@@ -13,9 +13,8 @@ from released_formats import changes_to_released_levels, current_lines, released
 from cluster.machine import commands as c
 from cluster.machine import feature_level_support, snapshot
 from cluster.machine.apply import apply
+from cluster.machine.base.command_results import DONE, AssignedIds, Rejected
 from cluster.machine.base.named_resources import Put
-from cluster.machine.command_results import DONE, AssignedIds, Rejected
-from cluster.machine.durable.lock_holders import LockHolder
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     COMMAND_LEVELS,
@@ -26,9 +25,11 @@ from cluster.machine.feature_level_support import (
     highest_level_needed,
     level_needed,
 )
-from cluster.machine.limits.table import LimitSubject
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.locks.tables.lock_holders import LockHolder
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 
 @pytest.mark.slow

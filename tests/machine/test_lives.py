@@ -8,8 +8,7 @@ from machine_replicas import dump
 from cluster.backup.restore import prepare_restored_state
 from cluster.machine import commands as c
 from cluster.machine import snapshot
-from cluster.machine.base.feature_levels import OLDEST_SERVED_LEVEL
-from cluster.machine.command_results import (
+from cluster.machine.base.command_results import (
     DONE,
     PerJobCodes,
     Registered,
@@ -18,19 +17,9 @@ from cluster.machine.command_results import (
     Settled,
     Submitted,
 )
-from cluster.machine.durable.questions import AnswerQuestion, Question
-from cluster.machine.durable.step_journal import (
-    WAIT_TIMED_OUT,
-    AdvanceFunctions,
-    Await,
-    Call,
-    Close,
-    Record,
-    Save,
-    Wait,
-)
+from cluster.machine.base.feature_levels import OLDEST_SERVED_LEVEL
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_11
-from cluster.machine.ids_after_restore import (
+from cluster.machine.reducers.nodes.ids_after_restore import (
     CLOCK_MAX_MS,
     COUNT_SKIP_UNIT,
     ID_SKIP_UNIT,
@@ -38,11 +27,20 @@ from cluster.machine.ids_after_restore import (
     initial_commands,
     mark_restored,
 )
-from cluster.machine.jobs.links.commands import LinkedGroup
-from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.upgrade_restore_clock_commands import BeginFencedLife
+from cluster.machine.stored.durable.commands import (
+    AdvanceFunctions,
+    AnswerQuestion,
+    Await,
+    Call,
+    Close,
+    Save,
+)
+from cluster.machine.stored.durable.rows import WAIT_TIMED_OUT, Question, Record, Wait
+from cluster.machine.stored.jobs.rows import JobSpec, LinkedGroup
+from cluster.machine.stored.locks.commands import AcquireLock, ReleaseLock, RenewLock
+from cluster.machine.stored.nodes.commands import BeginFencedLife
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import tell
 
 WORKER = WorkerSpec("w", 9, ("*",), ("work",))

@@ -10,8 +10,8 @@ import machine_workflow_verbs  # noqa: F401
 import pytest
 from machine_story import VERBS, play
 
-from cluster.machine.base.reducer_registry import REDUCERS
 from cluster.machine.commands import Command
+from cluster.machine.reducers.registry import REDUCERS
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 

@@ -20,11 +20,12 @@ from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.commands import AssignNext, LinkedGroup
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import AssignNext
+from cluster.machine.stored.jobs.rows import JobSpec, LinkedGroup
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests import nightly
 
 Commands = list[c.Command]

@@ -14,41 +14,47 @@ from snapshot_records import LENGTH, record, records
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.applications.tables import (
-    ChosenGraph,
-    ChosenGraphs,
-    WorkerVersion,
-    WorkerVersions,
-)
 from cluster.machine.apply import apply
-from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definition
-from cluster.machine.audit.trail import AuditShares, Entry
 from cluster.machine.base.snapshot_record_splitting import RECORD_BYTES_TARGET
-from cluster.machine.cell_split_table import Split, Splits
-from cluster.machine.cells import Placement, Placements
 from cluster.machine.commands import encode_batch
-from cluster.machine.durable.failed_steps import FailedStep, FailedSteps
-from cluster.machine.durable.lock_holders import LockHolder
-from cluster.machine.durable.loose_ends import UNCOVERED, LooseEnd
-from cluster.machine.durable.shared_locks import SharedLock
-from cluster.machine.durable.step_journal import FailedTries
-from cluster.machine.durable.streamed_calls import StreamedCall, StreamedCalls, StreamingCaller
-from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics
-from cluster.machine.erasures.table import CleanedStore, CleanedStores, ScrubRequest, ScrubRequests
-from cluster.machine.jobs.keys.key_table import UniqueRecord
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import UNIQUE, keep_until_expiry
-from cluster.machine.jobs.storage.snapshot_columns import JobColumns
-from cluster.machine.limits.budget_tables import Account, BudgetPeriod
-from cluster.machine.limits.lowered_limits import ONE_JOB, LoweredLimit
-from cluster.machine.limits.table import Limit
-from cluster.machine.locks import Holder, Lock
-from cluster.machine.published_event_table import PublishEvent
-from cluster.machine.shards import ShardChange, ShardChanges, ShardMap, ShardMaps
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.jobs.keys.unique_and_idempotency_keys import keep_until_expiry
 from cluster.machine.snapshot import FORMAT, SECTIONS
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import ChosenGraph, WorkerVersion
+from cluster.machine.stored.applications.tables import ChosenGraphs, WorkerVersions
+from cluster.machine.stored.audit.rows import Definition, Entry
+from cluster.machine.stored.audit.tables import AuditDefinitions, AuditShares
+from cluster.machine.stored.cells.rows import Placement
+from cluster.machine.stored.cells.tables import Placements
+from cluster.machine.stored.durable.rows import FailedTries
+from cluster.machine.stored.durable.tables.event_backlogs import DroppedTopics
+from cluster.machine.stored.durable.tables.failed_steps import FailedStep, FailedSteps
+from cluster.machine.stored.durable.tables.loose_ends import UNCOVERED, LooseEnd
+from cluster.machine.stored.durable.tables.streamed_calls import (
+    StreamedCall,
+    StreamedCalls,
+    StreamingCaller,
+)
+from cluster.machine.stored.erasures.rows import CleanedStore, ScrubRequest
+from cluster.machine.stored.erasures.tables import CleanedStores, ScrubRequests
+from cluster.machine.stored.hooks.commands import PublishEvent
+from cluster.machine.stored.jobs.rows import UNIQUE, JobSpec
+from cluster.machine.stored.jobs.storage.snapshot_columns import JobColumns
+from cluster.machine.stored.jobs.tables.keys import UniqueRecord
+from cluster.machine.stored.limits.rows import Limit
+from cluster.machine.stored.limits.tables.budgets import Account, BudgetPeriod
+from cluster.machine.stored.limits.tables.lowered_limits import ONE_JOB, LoweredLimit
+from cluster.machine.stored.locks.rows import Holder, Lock
+from cluster.machine.stored.locks.tables.lock_holders import LockHolder
+from cluster.machine.stored.locks.tables.shared_locks import SharedLock
+from cluster.machine.stored.shards.rows import ShardChange, ShardMap
+from cluster.machine.stored.shards.tables import ShardChanges, ShardMaps
+from cluster.machine.stored.splits.rows import Split
+from cluster.machine.stored.splits.tables import Splits
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan
 from cluster.machine.tables import Tables
-from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from quorate.wire.shards import BUCKETS
 from tests import nightly
 

@@ -8,29 +8,26 @@ from machine_replicas import dump
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import TIMERS_PER_YIELD, apply, apply_batch_in_steps
-from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
+from cluster.machine.base.command_results import PerJobCodes, Rejected, Result, Submitted
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.command_results import PerJobCodes, Rejected, Result, Submitted
 from cluster.machine.effects import JOBS_PER_DELIVERY, Effects, EffectSubscribers
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters import LETTERS_PER_YIELD
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJobs, KeySet
-from cluster.machine.jobs.links.commands import Dependency, LinkedGroup
-from cluster.machine.jobs.lock_handover import JOBS_PER_YIELD
-from cluster.machine.jobs.submit_and_cancel import CANCELLATIONS_PER_YIELD, CREATIONS_PER_YIELD
-from cluster.machine.locks import LOCKS_PER_YIELD, AcquireLock
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.state import State
-from cluster.machine.workflows.commands import (
-    MAP_ITEM_REF,
-    CancelWorkflow,
-    Edge,
-    RetryWorkflow,
-    StepPlan,
-    SubmitWorkflow,
-    Wait,
+from cluster.machine.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
+from cluster.machine.reducers.dead_letters.retry_and_purge import LETTERS_PER_YIELD
+from cluster.machine.reducers.jobs.submit_and_cancel import (
+    CANCELLATIONS_PER_YIELD,
+    CREATIONS_PER_YIELD,
 )
+from cluster.machine.reducers.locks.grants import LOCKS_PER_YIELD
+from cluster.machine.reducers.locks.handover import JOBS_PER_YIELD
+from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import KeyColumns, KeyJobs
+from cluster.machine.stored.jobs.rows import Dependency, JobKey, JobSpec, KeySet, LinkedGroup
+from cluster.machine.stored.locks.commands import AcquireLock
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import CancelWorkflow, RetryWorkflow, SubmitWorkflow
+from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan, Wait
 from cluster.timerwheel import CASCADED_PER_YIELD
 
 COUNT = 2_000

@@ -13,12 +13,14 @@ from cluster.machine import commands as c
 from cluster.machine import snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.jobs import dead_letters as dead_listing
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage import blocks, listing
-from cluster.machine.queue_and_task_controls import QueueSet
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.dead_letters import retry_and_purge
+from cluster.machine.reducers.jobs.storage import listing
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.jobs.storage import blocks
+from cluster.machine.stored.queues.rows import QueueSet
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.machine.views import JobFilter
 
 EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", "100"))
@@ -83,7 +85,7 @@ def test_pages_are_the_newest_jobs_that_match(
         None,
         found,
     )
-    monkeypatch.setattr(dead_listing, "JOBS_PER_YIELD", probes)
+    monkeypatch.setattr(retry_and_purge, "JOBS_PER_YIELD", probes)
     failures = [
         each.id for part in views.scan_dead_letters(state, wanted, before_id) for each in part
     ]

@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import json
 
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.workflows.validate_and_plan_steps import build_step_plans
 from cluster.settings import Settings
 from quorate.wire.workflow_graphs import FailureRule

@@ -78,10 +78,11 @@ def test_only_the_state_machine_and_the_readers_of_files_name_an_old_level() -> 
 )
 def test_an_old_level_is_found(source: str) -> None:
     assert old_level_faults("cluster.api.jobs", source, 17)
-    assert not old_level_faults("cluster.machine.jobs", source, 17)
+    assert not old_level_faults("cluster.machine.reducers.jobs", source, 17)
     assert not old_level_faults("cluster.api.jobs", source, 4)
 
 
+JOB_STORAGE = ("cluster.machine.stored.jobs.storage", "cluster.machine.reducers.jobs.storage")
 # Patterns of what only the job storage may do, each with an example.
 STORAGE_ONLY = {
     "TakenJobs": "isinstance(jobs, TakenJobs)",
@@ -99,7 +100,7 @@ def outside_the_job_storage(pattern: str) -> list[str]:
     return [
         name
         for name, path in zip(NAMES, PRODUCT, strict=True)
-        if under(name, "cluster") and not under(name, "cluster.machine.jobs.storage")
+        if under(name, "cluster") and not under(name, *JOB_STORAGE)
         if re.search(pattern, text_of(path))
     ]
 
@@ -317,14 +318,17 @@ def test_the_tree_was_found() -> None:
 
 FORBIDDEN_IMPORTS = {
     "cluster.machine.apply": "time",
+    "cluster.machine.stored.locks.rows": "cluster.machine.reducers.locks.views",
+    "cluster.machine.stored.tenants.rows": "cluster.machine.stored.shards.rows",
+    "cluster.machine.reducers.limits.changes": "cluster.machine.reducers.hooks.views",
     "cluster.timerwheel": "datetime",
     "cluster.raft_state": "cluster.api",
     "cluster.history": "pysyncobj",
     "cluster.consensus": "pickle",
     "cluster.insight": "cluster.actors.proposals",
     "cluster.api.server": "quorate.errors",
-    "cluster.machine.views": "cluster.machine.jobs.storage.blocks",
-    "cluster.services.base.errors": "cluster.machine.jobs.storage.bulk_fast_paths",
+    "cluster.machine.views": "cluster.machine.stored.jobs.storage.blocks",
+    "cluster.services.base.errors": "cluster.machine.reducers.jobs.storage.bulk_fast_paths",
     "quorate.system": "quorate.wire",
     "quorate.wire": "quorate.clients",
     "quorate.clients": "quorate.application",
@@ -379,11 +383,11 @@ def test_imports_inside_functions_are_found() -> None:
 
 def test_impure_calls_are_found() -> None:
     source = "x = hash('a')\ny = datetime.now(UTC)\nz = 1 / 2\nfor q in {1, 2}: pass"
-    assert len(purity_faults("cluster.machine.jobs.create_cancel_expire", source)) == 2
+    assert len(purity_faults("cluster.machine.reducers.jobs.create_cancel_expire", source)) == 2
     assert len(purity_faults("cluster.policy.cron", source)) == 1
     assert purity_faults("cluster.services.jobs.single_jobs", source) == []
-    assert len(float_faults("cluster.machine.jobs.create_cancel_expire", source)) == 1
-    assert len(set_walk_faults("cluster.machine.jobs.create_cancel_expire", source)) == 1
+    assert len(float_faults("cluster.machine.reducers.jobs.create_cancel_expire", source)) == 1
+    assert len(set_walk_faults("cluster.machine.reducers.jobs.create_cancel_expire", source)) == 1
 
 
 def test_a_page_that_names_a_lost_test_is_found() -> None:

@@ -3,9 +3,9 @@
 import asyncio
 
 from cluster.machine.effects import Finished, new_effects
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.machine.tables import Job, QueueRow, SpecRow
 from cluster.projections.metrics import BUCKETS_MS, QUEUES_SHOWN_MAX, HistogramMs, Metrics
 

@@ -3,8 +3,8 @@
 import pytest
 
 from cluster.machine.effects import new_effects
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.projections.time_series import MINUTES, STEPS, Point, PointRingBuffer, TimeSeries
 
 T0 = 1_800_000_000_000  # the start of both a step and a minute

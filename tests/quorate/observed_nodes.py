@@ -28,7 +28,7 @@ from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
 from cluster.api.http.errors import problem_response
 from cluster.api.workers.stream_websocket import WorkerConnection
 from cluster.machine.commands import Batch, ReleaseJobs, encode_batch
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 from cluster.node import Node
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.lookup_and_listing import describe_job, find_in_memory

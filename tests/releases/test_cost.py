@@ -42,7 +42,8 @@ async def test_the_comparison_notices_batches_that_became_expensive(
     for name in SOURCE:
         shutil.copytree(ROOT / name, wasteful / name)
     shutil.copy(ROOT / "node.py", wasteful)
-    with (wasteful / "cluster/machine/jobs/assign_and_complete.py").open("a") as source:
+    hot_path = wasteful / "cluster/machine/reducers/attempts/assign_and_complete.py"
+    with hot_path.open("a") as source:
         source.write(WASTE)
     monkeypatch.setattr(release_cost, "ROOT", wasteful)
     batches = [each for each in WORKLOADS if each.name == "batches"]

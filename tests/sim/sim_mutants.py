@@ -21,14 +21,14 @@ from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.workers.failure_detector import FailureDetector
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
-from cluster.machine.base.reducer_registry import REDUCERS
-from cluster.machine.command_results import AssignedIds, Result
+from cluster.machine.base.command_results import AssignedIds, Result
 from cluster.machine.commands import CompleteJobs, FireSchedule
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.keys import unique_and_idempotency_keys
-from cluster.machine.schedules import fire_and_replan, launching, overlap
-from cluster.machine.schedules.commands import FireDatedSchedule
+from cluster.machine.reducers.jobs.keys import unique_and_idempotency_keys
+from cluster.machine.reducers.registry import REDUCERS
+from cluster.machine.reducers.schedules import fire_and_replan, launching, overlap
 from cluster.machine.state import State
+from cluster.machine.stored.schedules.commands import FireDatedSchedule
 from cluster.raft_state import RaftState
 
 Mutant = Callable[[pytest.MonkeyPatch], None]

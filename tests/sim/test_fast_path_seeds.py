@@ -10,9 +10,9 @@ from chaos.sim import fast_paths
 from chaos.sim.command import Told, options_of, tell
 from chaos.sim.raft import world as raft
 from chaos.sim.world import run_seed
-from cluster.machine.jobs.storage import bulk_fast_paths
-from cluster.machine.jobs.storage.blocks import Block
+from cluster.machine.reducers.jobs.storage import bulk_fast_paths
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.storage.blocks import Block
 
 MINUTES = 0.2
 RUNS = [("jobs", 4), ("flows", 4), ("undo", 1), ("batches", 4), ("clocks", 3), ("splits", 363)]

@@ -7,8 +7,9 @@ import pytest
 from chaos.sim.quarters import DAYS, run_quarter
 from cluster.actors.schedules.interval_planning import IntervalPlanner
 from cluster.actors.schedules.lateness import Lateness
-from cluster.machine.schedules import launching, lineage, sent_events, unmet_waits
-from cluster.machine.schedules.ledger import Ledger
+from cluster.machine.reducers.ledgers import lineage, sent_events, unmet_waits
+from cluster.machine.reducers.schedules import launching
+from cluster.machine.stored.schedules.rows import Ledger
 
 
 def _at_once(result: Any) -> Any:

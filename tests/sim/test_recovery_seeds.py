@@ -6,8 +6,8 @@ import pytest
 
 from chaos.sim.splits.failover import FailoverWorld
 from chaos.sim.splits.world import run_seed
-from cluster.machine.durable import step_and_wait_reducers
-from cluster.machine.imports import receipts, reducer
+from cluster.machine.reducers.durable import step_and_wait_reducers
+from cluster.machine.reducers.imports import decisions, receipts
 from cluster.recovery import stored_items
 from tests.nightly import first
 
@@ -35,7 +35,7 @@ MUTANTS = {
         "twice|ran again",
         2,
     ),
-    "messages are dropped": (reducer, "_import_message", drop_message, "messages: sent", 9),
+    "messages are dropped": (decisions, "_import_message", drop_message, "messages: sent", 9),
     "a function outlives its steps": (
         step_and_wait_reducers,
         "_may_be_ahead",

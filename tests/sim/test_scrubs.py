@@ -22,9 +22,9 @@ from cluster.consensus.log import journal
 from cluster.consensus.read_only_views import log_scrub_of
 from cluster.history.retention.policy import Dropped, Retention
 from cluster.machine.commands import decode_batch
-from cluster.machine.erasures.resource_type import EraseWork
-from cluster.machine.erasures.table import erasures
 from cluster.machine.invariants import check_invariants
+from cluster.machine.reducers.erasures.views import erasures
+from cluster.machine.stored.erasures.commands import EraseWork
 from cluster.raft_state import RaftState
 from cluster.recovery.__main__ import read_losses
 from quorate import Client, Scheduler

@@ -15,9 +15,9 @@ def test_no_limit_is_exceeded_and_every_job_ends(seed: int) -> None:
 
 
 def test_the_checker_detects_an_exceeded_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cluster.machine.limits.table.Limit.headroom", lambda *_: COUNT_MAX)
+    monkeypatch.setattr("cluster.machine.stored.limits.rows.Limit.headroom", lambda *_: COUNT_MAX)
     monkeypatch.setattr(
-        "cluster.machine.limits.table.Limits.allows_one_more", lambda *_, **__: True
+        "cluster.machine.stored.limits.tables.limits.Limits.allows_one_more", lambda *_, **__: True
     )
     report = run_seed(5, 0.5, limits=True)
     noticed = ("run at", "started within", "begins: ")  # in the state, or at the workers
@@ -26,5 +26,5 @@ def test_the_checker_detects_an_exceeded_limit(monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.slow
 def test_the_twin_detects_a_burst_that_is_recorded_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cluster.machine.jobs.assignment_limit_checks.LEVEL_16", COUNT_MAX)
+    monkeypatch.setattr("cluster.machine.reducers.limits.assignment_checks.LEVEL_16", COUNT_MAX)
     assert "fast paths" in run_seed(1, 0.5, limits=True).failures[0]

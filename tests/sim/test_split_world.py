@@ -8,8 +8,8 @@ import pytest
 from chaos.sim.splits.world import run_seed
 from cluster.cells import split_coordinator
 from cluster.history import History
-from cluster.machine import cells
-from cluster.machine.splitting import reducers
+from cluster.machine.reducers.cells import directory
+from cluster.machine.reducers.splits import splitting
 
 
 @pytest.mark.matrix(1)
@@ -40,7 +40,7 @@ def erase_everything(history: History, tenants: Any, until_ms: int) -> None:
 
 
 def become_with_old_ids(
-    state: Any, cell: Any, effects: Any, become: Any = cells.become_cell
+    state: Any, cell: Any, effects: Any, become: Any = directory.become_cell
 ) -> None:
     next_job_id = state.next_job_id
     become(state, cell, effects)
@@ -48,8 +48,8 @@ def become_with_old_ids(
 
 
 MUTANTS = {
-    "the old cell keeps the jobs": (reducers, "remove_tenants", remove_nothing, "kept data"),
-    "the new cell reuses ids": (cells, "become_cell", become_with_old_ids, "ended twice"),
+    "the old cell keeps the jobs": (splitting, "remove_tenants", remove_nothing, "kept data"),
+    "the new cell reuses ids": (directory, "become_cell", become_with_old_ids, "ended twice"),
     "the new cell loses the history": (History, "keep_only", erase_everything, "NotFound"),
     "the new nodes are removed too early": (
         split_coordinator.SplitCoordinator,

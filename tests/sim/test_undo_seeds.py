@@ -3,7 +3,7 @@
 import pytest
 
 from chaos.sim.world import run_seed
-from cluster.machine.undo.log import UndoLog
+from cluster.machine.stored.undo.tables import UndoLog
 
 pytestmark = pytest.mark.slow
 

@@ -16,12 +16,14 @@ from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.cold_fields import all_fields
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
-from cluster.machine.jobs.checkpoints import SaveCheckpoints, checkpoint_of
-from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes, Search
-from cluster.machine.published_event_table import SendEvent
-from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
+from cluster.machine.reducers.jobs.checkpoints import checkpoint_of
 from cluster.machine.state import State
-from cluster.machine.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.hooks.commands import SendEvent
+from cluster.machine.stored.jobs.commands import NoteJobs, SaveCheckpoints
+from cluster.machine.stored.jobs.rows import JobChanges, JobSpec
+from cluster.machine.stored.jobs.tables.notes import Notes, Search
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.state_memory import spilling
 from cluster.state_memory.bounded_copying import ForkBrake
 from cluster.state_memory.spilling import Spiller

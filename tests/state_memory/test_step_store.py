@@ -14,17 +14,20 @@ from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
-from cluster.machine.command_results import PerJobCodes, Rejected
-from cluster.machine.durable import table
-from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
-from cluster.machine.durable.step_journal import CLEAN_UP, AdvanceFunctions, Record, Save
+from cluster.machine.base.command_results import PerJobCodes, Rejected
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
-from cluster.machine.jobs.ending.failed_attempts import cancellation_reason
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.attempts.failed_attempts import cancellation_reason
+from cluster.machine.reducers.before_images import recording
+from cluster.machine.reducers.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.state import State
-from cluster.machine.undo import log as undo_log
-from cluster.machine.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Save
+from cluster.machine.stored.durable.rows import CLEAN_UP, Record
+from cluster.machine.stored.durable.tables import functions as durable_functions
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.undo import tables as undo_log
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.settings import Settings
 from cluster.state_memory import spilling
 from cluster.state_memory.spilling import Spiller
@@ -152,7 +155,7 @@ async def test_cancelled_functions_come_back_with_their_results_as_far_as_undo_h
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: int
 ) -> None:
     monkeypatch.setattr(undo_log, "BYTES_MAX", room)
-    monkeypatch.setattr(undo_log, "PAGE_BYTES", 10_000)
+    monkeypatch.setattr(recording, "PAGE_BYTES", 10_000)
     replicas = Replicas(tmp_path)
     replicas.save()
     replicas.tell(c.ReleaseJobs(1, [*JOBS], [1] * len(JOBS)))
@@ -229,8 +232,8 @@ async def test_a_replay_that_outruns_the_disk_waits_for_it(tmp_path: Path) -> No
 async def test_large_values_have_their_own_limit_from_level_12_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: int
 ) -> None:
-    monkeypatch.setattr(table, "BYTES_MAX", 50_000)
-    monkeypatch.setattr(table, "LARGE_BYTES_MAX", 80_000)
+    monkeypatch.setattr(durable_functions, "BYTES_MAX", 50_000)
+    monkeypatch.setattr(durable_functions, "LARGE_BYTES_MAX", 80_000)
     replicas = Replicas(tmp_path, level)
     first, second = replicas.save(), replicas.save()
     assert isinstance(first, PerJobCodes)
@@ -280,6 +283,6 @@ async def test_permits_pass_on_and_stop_before_the_state_machines_limits(
     assert room.pause_seconds(2) == 0
     for limit in ("BYTES_MAX", "LARGE_BYTES_MAX"):
         with monkeypatch.context() as patch:
-            patch.setattr(f"cluster.machine.durable.table.{limit}", 32 << 20)
+            patch.setattr(f"cluster.machine.stored.durable.tables.functions.{limit}", 32 << 20)
             assert room.pause_seconds(2) > 0
     await replicas.store.idle()

@@ -30,10 +30,11 @@ from cluster.machine.base.snapshot_record_splitting import (
 )
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.jobs.storage.memory_per_queue import ROW_BYTES, bytes_per_queue
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.jobs.storage.memory_per_queue import ROW_BYTES, bytes_per_queue
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.commands import KeyColumns
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.state_memory.bounded_copying import encode_in_readers
 from cluster.state_memory.spilling import Spiller
 from cluster.utils.dict_cursor import DictCursor, ValuePositions, positions_of

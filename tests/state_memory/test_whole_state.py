@@ -8,7 +8,7 @@ from cluster.clock import SystemClock
 from cluster.consensus import ConsensusConfig
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import Batch, JobGroup, SubmitJobs, encode_batch
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.raft_state import RaftState
 
 UNLIKE = SubmitJobs([JobGroup(JobSpec("ab"[n % 2]), [b"{}"]) for n in range(2_000)])

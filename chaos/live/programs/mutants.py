@@ -10,12 +10,12 @@ import msgspec
 from cluster.actors.dispatch.queues.ready_queues import Lane
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.machine.base.reducer_registry import REDUCERS, Reducer
-from cluster.machine.command_results import Result
+from cluster.machine.base.command_results import Result
 from cluster.machine.commands import CompleteJobs, CompleteMany
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.keys import unique_and_idempotency_keys
-from cluster.machine.jobs.storage.waiting_job_ranges import to_queue_entry
+from cluster.machine.reducers.jobs.keys import unique_and_idempotency_keys
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import to_queue_entry
+from cluster.machine.reducers.registry import REDUCERS, Reducer
 from cluster.machine.state import State
 from cluster.machine.tables import JobEntry
 

@@ -19,10 +19,11 @@ from cluster.backup.__main__ import main
 from cluster.consensus import read_snapshot_copy
 from cluster.history.record_types import HistoryQuery
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.machine import calendars, snapshot, views
+from cluster.machine import snapshot, views
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.jobs import lifecycle
+from cluster.machine.reducers.schedules import calendars
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
 from cluster.services.schedules.render import render_schedule
 
 EVERYTHING = 1 << 62

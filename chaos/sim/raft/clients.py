@@ -14,9 +14,9 @@ import msgspec
 
 from chaos.linearizable import IMPOSSIBLE, Operation, TooHardError, check
 from cluster.consensus import ProposalOutcome, ReadError
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.commands import DeleteSchedule, PutSchedule
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
 
 if TYPE_CHECKING:
     from chaos.sim.raft.node import Life

@@ -29,8 +29,8 @@ from chaos.sim.raft.world import Report, Shape, World, live_in
 from cluster.consensus import ConsensusError, MembershipError, ProposalOutcome, Role
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, RegionLayout, generation_of
 from cluster.consensus.network.message_format import RaftMessage
-from cluster.machine.command_results import LockResult
-from cluster.machine.locks import AcquireLock
+from cluster.machine.base.command_results import LockResult
+from cluster.machine.stored.locks.commands import AcquireLock
 
 REGIONS = {"eu": ("n1:1", "n2:1", "n3:1"), "us": ("n4:1", "n5:1", "n6:1")}
 RIVALS = {"eu": ("n1:1",), "us": ("n2:1", "n3:1", "n4:1"), "ap": ("n5:1", "n6:1", "n7:1")}

@@ -28,10 +28,10 @@ from chaos.sim.splits.accounts import Accounts
 from chaos.sim.splits.raft_storage import RaftNode
 from chaos.sim.splits.tenants import PATIENCE_S
 from chaos.sim.splits.world import ADMIN, MOVED, STAYING, Report, World, can_encrypt
-from cluster.machine import cells as tables
 from cluster.machine import invariants
-from cluster.machine.cells import HOME
 from cluster.machine.effects import Effects
+from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.stored.cells.tables import HOME
 from cluster.raft_state import RaftState
 from cluster.recovery.__main__ import read_losses
 from cluster.recovery.report import RECREATED_AFTER_START

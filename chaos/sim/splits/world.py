@@ -25,12 +25,12 @@ from chaos.sim.spilling import different_budgets
 from chaos.sim.splits.raft_storage import RaftNode, RaftStorage, patch_nodes
 from chaos.sim.splits.tenants import PATIENCE_S, Tenant
 from cluster.cells.node_integration import departed_tenants
-from cluster.machine import cells as tables
 from cluster.machine import invariants
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.cell_split_table import splits
-from cluster.machine.cells import HOME
 from cluster.machine.effects import Effects
+from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.splits.views import splits
+from cluster.machine.stored.cells.tables import HOME
 from cluster.raft_state import RaftState
 from quorate import Client
 from quorate.cli.cluster.cells import run_split

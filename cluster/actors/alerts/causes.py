@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
 from cluster.actors.schedules.reason_texts import name_of
-from cluster.machine.alerts.table import Cause
+from cluster.machine.stored.alerts.rows import Cause
 
 CAUSES_MAX = 1_000  # per incident
 NAMED_MAX = 5

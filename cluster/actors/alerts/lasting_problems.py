@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
-from cluster.machine.alerts.table import Cause
+from cluster.machine.stored.alerts.rows import Cause
 
 LASTING_MS = 30_000  # The restart of a node is no reason to notify anybody.
 DESCRIBED_MAX = 3

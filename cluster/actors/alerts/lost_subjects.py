@@ -6,12 +6,12 @@ from cluster.actors.alerts.conditions_and_transitions import (
     describe_scope,
     is_wildcard,
 )
-from cluster.machine.alerts.table import Alert, Cause, Incident
-from cluster.machine.applications.standing import current_versions
-from cluster.machine.applications.tables import Version
-from cluster.machine.checkins import checkins
-from cluster.machine.schedules.sent_events import is_stopped
+from cluster.machine.reducers.alerts.checkins import checkins
+from cluster.machine.reducers.ledgers.sent_events import is_stopped
 from cluster.machine.state import State
+from cluster.machine.stored.alerts.rows import Alert, Cause, Incident
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.applications.standing import current_versions
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 
 LOST = Cause("lost subject")

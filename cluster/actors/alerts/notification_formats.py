@@ -6,8 +6,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from cluster.machine.alerts.channels import Channel
-from cluster.machine.alerts.table import Alert, Incident, IncidentResponse
+from cluster.machine.stored.alerts.rows import Alert, Channel, Incident, IncidentResponse
 from quorate.wire.webhook_signing import signature_headers
 
 PAGERDUTY_URL = "https://events.pagerduty.com/v2/enqueue"

@@ -15,8 +15,8 @@ from cluster.actors.payloads.command_encryption import decrypted_row
 from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT, DataKeyMissing, DataKeys
 from cluster.clock import Clock
-from cluster.machine.access.secrets import Secrets
-from cluster.machine.alerts.channels import Channel
+from cluster.machine.stored.access.tables import Secrets
+from cluster.machine.stored.alerts.rows import Channel
 from cluster.raft_state import RaftState
 from quorate.system.outgoing import (
     AddressNotAllowed,

@@ -26,9 +26,9 @@ from cluster.history.background_writer import History
 from cluster.history.hourly_and_daily_totals import DAY_MS, JobTotals, TotalsKey
 from cluster.history.record_types import HistoryError
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.workers.rows import WorkerRow
 from cluster.machine.tables import Job
-from cluster.machine.workers.table import WorkerRow
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.alerts")

@@ -16,9 +16,11 @@ from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.proposals.proposer import Proposer
 from cluster.clock import Clock
-from cluster.machine.durable.questions import Question, TellQuestion, questions
-from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
+from cluster.machine.reducers.durable.views import questions
+from cluster.machine.stored.durable.commands import TellQuestion
+from cluster.machine.stored.durable.rows import Question
+from cluster.machine.stored.jobs.rows import JobGroup
+from cluster.machine.stored.queues.rows import NOTIFICATION_LANE
 from cluster.raft_state import RaftState
 
 CHECK_INTERVAL_S = 1.0

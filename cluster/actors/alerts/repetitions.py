@@ -1,9 +1,9 @@
 """Finds the backfill or rerun that has made a date late, so that an alert reports it once."""
 
-from cluster.machine.alerts.table import Cause
-from cluster.machine.jobs.lifecycle import COMPLETED
-from cluster.machine.schedules.lineage import Date
+from cluster.machine.reducers.ledgers.lineage import Date
 from cluster.machine.state import State
+from cluster.machine.stored.alerts.rows import Cause
+from cluster.machine.stored.jobs.lifecycle import COMPLETED
 
 
 class Repetitions:

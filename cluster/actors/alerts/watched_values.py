@@ -12,17 +12,18 @@ from cluster.actors.applications.stranded_work import Stranded
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.machine import views
-from cluster.machine.alerts.table import Alert, Cause
-from cluster.machine.checkins import PROBLEM_CONDITIONS, Checkin, checkins
-from cluster.machine.jobs.notification_counts import notifications_in
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
-from cluster.machine.schedules.ledger_updates import ledger_of
+from cluster.machine.reducers.alerts.checkins import checkins
+from cluster.machine.reducers.ledgers.updates import ledger_of
+from cluster.machine.reducers.queues.notification_counts import notifications_in
 from cluster.machine.state import State
+from cluster.machine.stored.alerts.rows import Alert, Cause, Checkin
+from cluster.machine.stored.alerts.tables import PROBLEM_CONDITIONS
+from cluster.machine.stored.queues.rows import NOTIFICATION_LANE
 from cluster.machine.tables import QueueRow
 from cluster.projections.outcome_counts_for_alerts import AlertSubject, OutcomeTracker, subjects_of
 lazy from cluster.actors.alerts.anomaly_baselines import Baseline
 lazy from cluster.actors.alerts.overdue_attempts import OverdueTask
-lazy from cluster.machine.workers.table import WorkerRow
+lazy from cluster.machine.stored.workers.rows import WorkerRow
 
 QUEUE, NOTIFY = (
     NOTIFICATION_LANE  # The queue and task of notification jobs. See `notification_worker`.

@@ -1,7 +1,7 @@
 """Names the arguments of the jobs that were stored before their application declared contracts."""
 
-from cluster.machine.applications.tables import Version
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Version
 from quorate.wire.contracts import Contract
 
 

@@ -31,21 +31,18 @@ from cluster.actors.applications.mixed_inputs import changed_reader, is_spare
 from cluster.actors.applications.outdated_graphs import awaits_current_graph, outdated_graph
 from cluster.actors.applications.unfit_arguments import UNFIT, ArgumentChecks
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
-from cluster.machine.applications.assigned_contracts import lane_owner
-from cluster.machine.applications.standing import (
-    Standing,
-    declaring_version,
-    is_deployed,
-    standing_of,
-)
-from cluster.machine.applications.tables import ChosenGraphs, Owned, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.schedules.following_runs import has_no_results, has_progress
+from cluster.machine.reducers.applications.assigned_contracts import lane_owner
+from cluster.machine.reducers.applications.standing import declaring_version, is_deployed
+from cluster.machine.reducers.schedules.following_runs import has_no_results, has_progress
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Owned, Version
+from cluster.machine.stored.applications.standing import Standing, standing_of
+from cluster.machine.stored.applications.tables import ChosenGraphs
+from cluster.machine.stored.workers.capability_labels import VALUE, version_label
+from cluster.machine.stored.workflows.rows import StepPlan, Workflow
+from cluster.machine.stored.workflows.tables.workflows import WORKFLOWS
 from cluster.machine.tables import Job
-from cluster.machine.workers.capability_labels import VALUE, version_label
-from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.table import WORKFLOWS, Workflow
 from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.parsing.encoded_attributes import RULE_TAG
 

@@ -22,9 +22,9 @@ import math
 from collections.abc import Iterable
 
 from cluster.actors.applications.graph_differences import without_payloads
-from cluster.machine.applications.tables import Version
 from cluster.machine.state import State
-from cluster.machine.workflows.table import Step, Workflow
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.workflows.rows import Step, Workflow
 from quorate.wire.applications import VERSION_LABEL
 lazy from cluster.actors.applications.code_fit import CodeFit
 

@@ -10,11 +10,10 @@ from msgspec.structs import replace
 
 from cluster.actors.applications.graph_differences import Decrypt, Graph, step_code
 from cluster.actors.applications.step_payloads import declared_forms
-from cluster.machine.applications.tables import StepCode, Version
+from cluster.machine.reducers.workflows.step_contracts import declared_task
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.step_contracts import declared_task
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.stored.applications.rows import StepCode, Version
+from cluster.machine.stored.workflows.rows import StepPlan, Workflow
 from quorate.wire.workflow_graphs import input_name
 
 

@@ -12,11 +12,12 @@ from cluster.actors.applications.recent_calls import Call
 from cluster.actors.applications.stopped_functions import stopped_attempts
 from cluster.actors.applications.stored_work import Kind, Lane, Work
 from cluster.actors.applications.unfit_arguments import refusing_versions
-from cluster.machine.applications.reducers import workers_of
-from cluster.machine.applications.tables import TaskCode, Version, WorkerVersions
+from cluster.machine.reducers.deploys.versions import workers_of
 from cluster.machine.state import State
-from cluster.machine.workers.capability_labels import VALUE, version_label
-from cluster.machine.workers.job_requirements import release_of
+from cluster.machine.stored.applications.rows import TaskCode, Version
+from cluster.machine.stored.applications.tables import WorkerVersions
+from cluster.machine.stored.jobs.requirements import release_of
+from cluster.machine.stored.workers.capability_labels import VALUE, version_label
 from quorate.wire.applications import DeclaredTaskRequest
 from quorate.wire.contracts import Contract
 

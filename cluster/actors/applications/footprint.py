@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 
-from cluster.machine.applications.tables import Outline, application_of
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Outline, application_of
 from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.workers import BUILT_IN_TASKS
 

@@ -11,11 +11,10 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
-from cluster.machine.applications.tables import StepCode
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.outline import outline_of
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.reducers.workflows.outline import outline_of
+from cluster.machine.stored.applications.rows import StepCode
+from cluster.machine.stored.workflows.rows import StepPlan, Workflow
 from quorate.wire.parsing.encoded_attributes import split_traceparent
 
 NAMES_CHARACTERS_MAX = 100

@@ -5,17 +5,17 @@ slot. A later step would then get results of both releases, and might fit neithe
 """
 
 from cluster.actors.applications.replaced_releases import has_replaced_current
-from cluster.machine.applications.standing import Standing, is_deployed, standing_of
-from cluster.machine.applications.tables import TaskCode, Version
-from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import release_of
-from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.step_contracts import (
+from cluster.machine.reducers.applications.standing import is_deployed
+from cluster.machine.reducers.workflows.step_contracts import (
     declared_task,
     spec_of_step,
     writers_of_inputs,
 )
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import TaskCode, Version
+from cluster.machine.stored.applications.standing import Standing, standing_of
+from cluster.machine.stored.jobs.requirements import release_of
+from cluster.machine.stored.workflows.rows import StepPlan, Workflow
 from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.contracts import Contract
 

@@ -9,10 +9,10 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from cluster.clock import Clock
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.machine.tables import Job
-from cluster.machine.workers.job_requirements import Wants
 
 RECENT_MS = 60_000
 CALLS_MAX = 20_000  # for all versions; the oldest call is dropped first

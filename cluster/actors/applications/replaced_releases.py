@@ -7,9 +7,10 @@ That happens in a rollback by the platform, and when a pipeline ends between its
 from collections.abc import Callable, Collection
 
 from cluster.actors.applications.live_versions import active_workers
-from cluster.machine.applications.standing import Standing, current_versions, standing_of
-from cluster.machine.applications.tables import Version, WorkerVersions
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.applications.standing import Standing, current_versions, standing_of
+from cluster.machine.stored.applications.tables import WorkerVersions
 from quorate.wire.applications import VERSION_LABEL
 
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from msgspec import DecodeError, Raw, json
 
-from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.stored.workflows.rows import StepPlan
 from quorate.wire.workflow_graphs import INPUT_NOTE, SOURCE_NOTE
 
 _REFERENCE = b'{"$output":0}'  # No stored payload has this text.

@@ -9,13 +9,12 @@ from itertools import takewhile
 
 from msgspec.structs import replace
 
-from cluster.machine.jobs.commands import ChangeJob
-from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.shared_value_types import Attempt
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.commands import ChangeJob
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import Attempt, KeySet
+from cluster.machine.stored.workers.capability_labels import VALUE, VERSION_PREFIX, version_label
 from cluster.machine.tables import Job
-from cluster.machine.workers.capability_labels import VALUE, VERSION_PREFIX, version_label
-from cluster.machine.workers.job_requirements import Wants
 from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
 from quorate.wire.durable import REPLAY_DIVERGED

@@ -8,14 +8,14 @@ from typing import NamedTuple
 from cluster.actors.applications.recent_calls import Call, call_of
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.commands import Callback
+from cluster.machine.reducers.workflows.step_contracts import spec_of_step
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import Callback
+from cluster.machine.stored.workers.capability_labels import VERSION_PREFIX
+from cluster.machine.stored.workflows.rows import Workflow
 from cluster.machine.tables import Job
-from cluster.machine.workers.capability_labels import VERSION_PREFIX
-from cluster.machine.workers.job_requirements import Wants
-from cluster.machine.workflows.step_contracts import spec_of_step
-from cluster.machine.workflows.table import Workflow
 
 JOBS_PER_STEP = 200
 NO_CALL = Call(("", ""), "", None)

@@ -16,10 +16,11 @@ from cluster.actors.applications.stored_work import (
     stored_work,
 )
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.machine.applications.standing import current_versions
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.reducers.workers.requirement_checker import RequirementChecker
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import RequirementChecker, Wants, release_of
+from cluster.machine.stored.applications.standing import current_versions
+from cluster.machine.stored.jobs.requirements import Wants, release_of
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 DIFFERS = "their schedule or workflow differs from the code of the live workers"

@@ -1,8 +1,8 @@
 """Recognizes a job that waits for an operator, because all live code has handed it back."""
 
 from cluster.actors.applications.unfit_arguments import has_worker_to_try
-from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
 from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
 from quorate.wire.durable import REPLAY_DIVERGED
 

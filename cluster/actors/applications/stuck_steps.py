@@ -10,12 +10,12 @@ from cluster.actors.applications.continued_runs import is_inherited, overtaking_
 from cluster.actors.applications.footprint import Footprint
 from cluster.actors.applications.live_versions import has_workers
 from cluster.actors.applications.outdated_graphs import outdated_graph
-from cluster.machine.applications.standing import Standing, has_accepted, is_deployed, standing_of
-from cluster.machine.applications.tables import Version
+from cluster.machine.reducers.applications.standing import has_accepted, is_deployed
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import release_of
-from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.table import Step, Workflow
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.applications.standing import Standing, standing_of
+from cluster.machine.stored.jobs.requirements import release_of
+from cluster.machine.stored.workflows.rows import Step, StepPlan, Workflow
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.wire.workers import BUILT_IN_TASKS
 

@@ -17,18 +17,15 @@ from msgspec.structs import replace
 
 from cluster.actors.applications.before_contracts import implied_contract, last_without_contract
 from cluster.actors.applications.live_versions import active_workers
-from cluster.machine.applications.standing import (
-    Standing,
-    current_versions,
-    has_accepted,
-    standing_of,
-)
-from cluster.machine.applications.tables import Version, WorkerVersions
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.applications.standing import has_accepted
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.applications.standing import Standing, current_versions, standing_of
+from cluster.machine.stored.applications.tables import WorkerVersions
+from cluster.machine.stored.jobs.requirements import Wants, meets_requirements, release_of
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.capability_labels import version_label
 from cluster.machine.tables import Job
-from cluster.machine.workers.capability_labels import version_label
-from cluster.machine.workers.job_requirements import Wants, meets_requirements, release_of
 from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT, Contract, FitCheck
 

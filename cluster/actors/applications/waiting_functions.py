@@ -12,16 +12,17 @@ from itertools import islice
 
 from cluster.actors.dispatch.available_worker_index import DispatchPools
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.reducers import workers_of
-from cluster.machine.applications.standing import Standing, current_versions
-from cluster.machine.applications.tables import Application, Version, WorkerVersions
-from cluster.machine.durable.wakeups import may_expire, may_replay_early
-from cluster.machine.jobs.commands import ChangeJob
-from cluster.machine.jobs.links.priority_inheritance import SHORT_DELAY_MS
+from cluster.machine.reducers.deploys.versions import workers_of
+from cluster.machine.reducers.durable.wakeups import may_expire, may_replay_early
+from cluster.machine.reducers.jobs.links.priority_inheritance import SHORT_DELAY_MS
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Application, Version
+from cluster.machine.stored.applications.standing import Standing, current_versions
+from cluster.machine.stored.applications.tables import WorkerVersions
+from cluster.machine.stored.jobs.commands import ChangeJob
+from cluster.machine.stored.workers.capability_labels import VALUE, version_label
+from cluster.machine.stored.workers.release_restrictions import Code
 from cluster.machine.tables import Job
-from cluster.machine.workers.capability_labels import VALUE, version_label
-from cluster.machine.workers.release_restrictions import Code
 
 REPLAYS_PER_ROUND = 50
 SPARE_REPLAYS = 2  # So many may wait for a slot, so that a busy cluster gets to them too.

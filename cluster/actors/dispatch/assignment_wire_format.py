@@ -15,8 +15,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.actors.dispatch.result_consumers import ResultUse
-from cluster.machine.jobs.ending.retry_limit import retry_limit_of_spec
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.jobs.ending.retry_limit import retry_limit_of_spec
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.utils.scratch_files import read_all
 from quorate.wire.contracts import FitCheck
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
@@ -25,9 +25,9 @@ from quorate.wire.parsing.encoded_attributes import is_cache_key
 if TYPE_CHECKING:
     from cluster.actors.payloads.tenant_key_cache import DataKeys
     from cluster.machine.base.cold_values import ColdBytes
-    from cluster.machine.durable.table import Functions
-    from cluster.machine.jobs.checkpoints import Checkpoints
-    from cluster.machine.jobs.storage.running_jobs import StartedJobs
+    from cluster.machine.stored.durable.tables.functions import Functions
+    from cluster.machine.stored.jobs.storage.running_jobs import StartedJobs
+    from cluster.machine.stored.jobs.tables.checkpoints import Checkpoints
     from cluster.machine.tables import Job, SpecRow
 
 HOMOGENEOUS_MIN = 4  # Smaller groups are not worth a header.

@@ -13,12 +13,17 @@ from cluster.actors.dispatch.preemption_costs import PreemptionCosts
 from cluster.actors.dispatch.rest_gates import RestGates
 from cluster.actors.dispatch.start_order import Viewpoint
 from cluster.actors.workers.session import Session
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.stored.jobs.requirements import Labels, Wants
+from cluster.machine.stored.workers.capability_labels import CELERY_LABEL
+from cluster.machine.stored.workers.release_restrictions import Code, code_of
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workers.tables.worker_sets import (
+    Workers,
+    WorkerSets,
+    positions_of,
+    resources_of,
+)
 from cluster.machine.tables import Job
-from cluster.machine.workers.capability_labels import CELERY_LABEL
-from cluster.machine.workers.job_requirements import Labels, Wants
-from cluster.machine.workers.release_restrictions import Code, code_of
-from cluster.machine.workers.worker_sets import Workers, WorkerSets, positions_of, resources_of
 from cluster.policy.dispatch.rendezvous_hashing import Rendezvous
 from quorate.wire.parsing.worker_price_label import PREEMPTIBLE_LABEL
 lazy from cluster.actors.dispatch.order_index import Label, Order, OrderKey

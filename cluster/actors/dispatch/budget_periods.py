@@ -9,8 +9,9 @@ from typing import Any
 from cluster.actors.actor import Actor
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
-from cluster.machine.limits.budget_tables import BudgetPeriod, OpenBudgetPeriod
-from cluster.machine.limits.table import Calendar
+from cluster.machine.stored.limits.commands import OpenBudgetPeriod
+from cluster.machine.stored.limits.rows import Calendar
+from cluster.machine.stored.limits.tables.budgets import BudgetPeriod
 from cluster.policy.budget_calendars import period_around
 from cluster.raft_state import RaftState
 

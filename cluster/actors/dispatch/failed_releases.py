@@ -9,8 +9,8 @@ current one, and so does a retry by hand.
 
 from collections.abc import Mapping
 
-from cluster.machine.applications.standing import Standing, standing_of
 from cluster.machine.state import State
+from cluster.machine.stored.applications.standing import Standing, standing_of
 from quorate.wire.applications import VERSION_LABEL
 
 PAST_WORKERS_MAX = 1_000

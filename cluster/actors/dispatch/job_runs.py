@@ -8,7 +8,7 @@ from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.queues.share_accounts import Payer
 from cluster.actors.dispatch.start_order import Branch, ByAge, ByShare, ByTurn, Found, Viewpoint
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, ids_of
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import HeadKey, ids_of
 from cluster.machine.tables import Job
 from cluster.policy.dispatch.fair_sharing import FairShares
 

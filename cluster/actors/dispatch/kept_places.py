@@ -37,9 +37,9 @@ from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.effects import Finished
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck
-from cluster.machine.limits.table import LimitSubject
-from cluster.machine.workers.worker_sets import Workers
+from cluster.machine.reducers.limits.assignment_checks import LimitCheck
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.workers.tables.worker_sets import Workers
 from cluster.policy.dispatch.fair_sharing import FairShares
 from cluster.raft_state import RaftState
 

@@ -31,16 +31,16 @@ from cluster.actors.dispatch.worker_resources import WorkerResources
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
-from cluster.machine.jobs.storage.waiting_job_ranges import (
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import (
     BULK_ASSIGN_MIN,
     HeadKey,
     concat_jobs,
     has_started_before,
     ids_of,
 )
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.workers.tables.worker_sets import Workers
 from cluster.machine.tables import Job
-from cluster.machine.workers.job_requirements import Wants
-from cluster.machine.workers.worker_sets import Workers
 from cluster.raft_state import RaftState
 
 # The work of one pass, in units of about 10 microseconds, such as ordering a line or taking a run.

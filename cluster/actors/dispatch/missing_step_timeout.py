@@ -19,11 +19,11 @@ from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import release_of
-from cluster.machine.workflows.table import RUNNING, Step, Workflow
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import ExpireOfRelease
+from cluster.machine.stored.jobs.requirements import release_of
+from cluster.machine.stored.workflows.rows import RUNNING, Step, Workflow
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 

@@ -34,8 +34,8 @@ from cluster.actors.dispatch.start_order import (
     Tenants,
     Viewpoint,
 )
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
-from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import HeadKey
+from cluster.machine.stored.jobs.requirements import Wants
 
 EXACT_ORDERS_MAX = 8  # Per group, required label and gate. Further requirements share orders.
 LISTED_ORDERS_MAX = 64  # The same bound for all gates together.

@@ -14,12 +14,12 @@ parallel steps still run 60 seconds after the backoff.
 from collections.abc import Mapping
 
 from cluster.actors.dispatch.failed_releases import FAILURES
-from cluster.machine.durable.step_journal import FailedTries
+from cluster.machine.stored.durable.rows import FailedTries
 lazy from cluster.actors.workers.registry import WorkerRegistry
 lazy from cluster.actors.workers.session import Session
+lazy from cluster.machine.stored.jobs.requirements import Wants
+lazy from cluster.machine.stored.workers.tables.worker_sets import Workers
 lazy from cluster.machine.tables import JobEntry, Tables
-lazy from cluster.machine.workers.job_requirements import Wants
-lazy from cluster.machine.workers.worker_sets import Workers
 
 RECENT_START_MS = 60_000
 

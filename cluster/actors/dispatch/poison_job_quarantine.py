@@ -19,17 +19,17 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.worker_resources import WorkerResources
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.worker_gone import (
+from cluster.machine.reducers.attempts.worker_gone import (
     could_have_crashed_worker,
     is_crash_suspect,
     longest_lost_attempt_ms,
     lost_workers,
     was_lost_before,
 )
-from cluster.machine.jobs.storage.waiting_job_ranges import jobs_with_extra
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import jobs_with_extra
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.requirements import meets_requirements
 from cluster.machine.tables import Job, JobEntry, single_jobs
-from cluster.machine.workers.job_requirements import meets_requirements
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.dispatcher")

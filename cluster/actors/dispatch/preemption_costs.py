@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from typing import Protocol
 
-from cluster.machine.jobs.storage.submit_commands import JobGroup
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import JobGroup
 from cluster.machine.tables import Job
-from cluster.machine.workers.job_requirements import Wants
 from cluster.policy.dispatch.spot_worker_preference import (
     PreemptionCost,
     overtake_window_ms,

@@ -6,7 +6,7 @@ form in which the dispatcher and `why` ask for them.
 
 from dataclasses import dataclass
 
-from cluster.machine.workers.worker_sets import Workers
+from cluster.machine.stored.workers.tables.worker_sets import Workers
 
 
 @dataclass(slots=True)

@@ -7,12 +7,12 @@ from enum import IntFlag
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_19
-from cluster.machine.durable.child_call_table import CALLS
-from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
-from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.table import WORKFLOWS, Workflow
+from cluster.machine.stored.durable.tables.child_calls import CALLS
+from cluster.machine.stored.jobs.rows import JobWatcher
+from cluster.machine.stored.jobs.tables.links import CALLBACKS
+from cluster.machine.stored.workflows.rows import StepPlan, Workflow
+from cluster.machine.stored.workflows.tables.workflows import WORKFLOWS
 from quorate.wire.contracts import FitCheck
 
 GRAPHS_CACHED = 256

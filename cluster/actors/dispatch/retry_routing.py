@@ -13,8 +13,8 @@ from cluster.actors.dispatch.queues.set_aside_retries import RetryGroup
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
+from cluster.machine.stored.workers.tables.worker_sets import Workers
 from cluster.machine.tables import Job
-from cluster.machine.workers.worker_sets import Workers
 from cluster.raft_state import RaftState
 
 REVIEW_MS = 1_000  # No event says that a worker has stopped taking jobs.

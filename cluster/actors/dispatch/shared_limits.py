@@ -10,7 +10,7 @@ from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.limit_waitlists import LimitOrder, Party, Waitlist
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.start_order import Found
-from cluster.machine.limits.table import LimitSubject
+from cluster.machine.stored.limits.rows import LimitSubject
 
 LINES_COMPARED_MAX = 8  # Further lines of one party take turns.
 

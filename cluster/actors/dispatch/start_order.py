@@ -17,7 +17,7 @@ from heapq import heapify, heappop, heappush, heapreplace
 from typing import Any
 
 from cluster.actors.dispatch.queues.lanes import Line, Ranked
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import HeadKey
 from cluster.policy.dispatch.fair_sharing import REFUNDS_KEPT, FairShares
 
 SWEEP_THRESHOLD_MIN = 16

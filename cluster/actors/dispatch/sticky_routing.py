@@ -14,7 +14,7 @@ from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.start_order import Found, Search, Viewpoint
 from cluster.actors.workers.session import Session
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import HeadKey
 
 OVERTAKE_MS = 5_000  # How long other jobs may overtake a job.
 OVERTAKEN_MAX = 10_000  # The oldest records are dropped. Their jobs have usually started.

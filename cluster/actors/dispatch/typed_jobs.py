@@ -9,8 +9,8 @@ from contextlib import suppress
 
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.state import State
+from cluster.machine.stored.workflows.tables.workflows import WORKFLOWS
 from cluster.machine.tables import Job
-from cluster.machine.workflows.table import WORKFLOWS
 from quorate.wire.parsing.value_types import EVENT_TYPES_PREFIX
 from quorate.wire.workflow_graphs import NOTE_PREFIX
 

@@ -8,9 +8,9 @@ from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.worker_resources import WorkerResources
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck
-from cluster.machine.limits.table import LimitSubject
-from cluster.machine.workers.worker_sets import Workers
+from cluster.machine.reducers.limits.assignment_checks import LimitCheck
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.workers.tables.worker_sets import Workers
 from cluster.raft_state import RaftState
 
 WORKERS_CHECKED_MAX = 32

@@ -18,10 +18,10 @@ from cluster.actors.workers.completion_merging import CompletionReport
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
-from cluster.machine.limits.table import LimitSubject
-from cluster.machine.workers.job_requirements import ResourceReservations, Wants
-from cluster.machine.workers.worker_sets import Workers
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import HeadKey
+from cluster.machine.stored.jobs.requirements import ResourceReservations, Wants
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.workers.tables.worker_sets import Workers
 from cluster.raft_state import RaftState
 
 RESERVE_AFTER_MS = 60_000

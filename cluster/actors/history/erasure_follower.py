@@ -4,8 +4,9 @@ import asyncio
 import logging
 
 from cluster.history import History, HistoryError
-from cluster.machine.erasures.table import Erasure, erasures
+from cluster.machine.reducers.erasures.views import erasures
 from cluster.machine.state import State
+from cluster.machine.stored.erasures.rows import Erasure
 
 RETRY_SECONDS = 30.0
 

@@ -1,7 +1,7 @@
 """Tells the history which results it must keep, because a workflow has yet to read them."""
 
-from cluster.machine.workflows.job_tags import results_tag
-from cluster.machine.workflows.table import RUNNING
+from cluster.machine.stored.workflows.job_tags import results_tag
+from cluster.machine.stored.workflows.rows import RUNNING
 from cluster.raft_state import RaftState
 from quorate.wire.parsing.encoded_attributes import step_in
 

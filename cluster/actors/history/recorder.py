@@ -18,12 +18,12 @@ from cluster.history import History, HistoryError, ScheduleEventRecord
 from cluster.history.job_rows_to_records import rows_of_entry
 from cluster.history.schedule_runs import SEQ_BITS
 from cluster.machine import views
-from cluster.machine.cell_split_table import splits
-from cluster.machine.cells import own_cell
 from cluster.machine.effects import Effects
-from cluster.machine.schedules.recent_history import LAUNCH_KINDS
-from cluster.machine.shared_value_types import ScheduleEvent
+from cluster.machine.reducers.cells.directory import own_cell
+from cluster.machine.reducers.schedules.recent_history import LAUNCH_KINDS
+from cluster.machine.reducers.splits.views import splits
 from cluster.machine.state import State
+from cluster.machine.stored.schedules.rows import ScheduleEvent
 from cluster.raft_state import RaftState
 
 WORKER_COUNT_INTERVAL_S = 60.0  # Worker changes within this time are recorded as one sample.

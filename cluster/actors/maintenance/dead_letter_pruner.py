@@ -20,11 +20,11 @@ from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.commands import PurgeDead
-from cluster.machine.durable.step_journal import Function
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letter_table import DeadLetters
-from cluster.machine.jobs.dead_letters import LETTERS_PER_YIELD
+from cluster.machine.reducers.dead_letters.retry_and_purge import LETTERS_PER_YIELD
+from cluster.machine.stored.durable.rows import Function
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.tables.dead_letters import DeadLetters
 from cluster.raft_state import RaftState
 
 PURGE_JOBS_MAX = 5_000

@@ -33,7 +33,7 @@ from cluster.consensus.read_only_views import log_scrub_of
 from cluster.history import History, HistoryError
 from cluster.history.unused_bytes import UnusedBytesWiper
 from cluster.machine.cold_fields import unshare_values
-from cluster.machine.erasures.table import erasures, last_request
+from cluster.machine.reducers.erasures.views import erasures, last_request
 from cluster.raft_state import RaftState
 from quorate.wire import decoders
 

@@ -24,7 +24,7 @@ from cluster.actors.payloads.command_encryption import PayloadSealer
 from cluster.actors.proposals.audit_context import SIGNER, with_audit_identity
 from cluster.actors.proposals.looping_callers import LoopingCallers
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome
-from cluster.machine.command_results import Rejected, Result
+from cluster.machine.base.command_results import Rejected, Result
 from cluster.machine.commands import Command, JobGroup, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, highest_level_needed, level_needed
 from cluster.policy.load_shedding import STAGES, LoadShedder

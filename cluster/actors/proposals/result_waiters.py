@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from cluster.machine.effects import Effects
+from cluster.machine.reducers.workflows.views import is_over
 from cluster.machine.state import State
-from cluster.machine.workflows.views import is_over
 from cluster.raft_state import RaftState
 
 

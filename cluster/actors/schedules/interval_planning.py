@@ -13,20 +13,20 @@ from msgspec.structs import replace
 
 from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import Gap, MissedRange, TimingPlan
-from cluster.machine.schedules.ledger import (
+from cluster.machine.reducers.ledgers.capacity import ledger_capacity
+from cluster.machine.reducers.ledgers.updates import ledger_of
+from cluster.machine.state import State
+from cluster.machine.stored.schedules.rows import (
     CHANGED,
     FORGOTTEN,
-    SAME_DATE_MS,
     SHORTEST_DAY_MS,
     UNRECORDED,
     Interval,
+    ScheduleRow,
     by_time,
-    ledger_capacity,
     without,
 )
-from cluster.machine.schedules.ledger_updates import ledger_of
-from cluster.machine.state import State
-from cluster.machine.tables import ScheduleRow
+from cluster.machine.stored.schedules.tables.ledgers import SAME_DATE_MS
 from cluster.policy.timing import Occurrence, interval_start, walk_in_steps
 from cluster.policy.timing.catchup import PAUSED
 from cluster.policy.timing.occurrence_iterator import Steps

@@ -10,7 +10,7 @@ from cluster.actors.errors import NotLeader, Overloaded
 from cluster.actors.proposals.proposer import Proposal, Proposer
 from cluster.actors.schedules.scheduler import decide_launches, fire_command
 from cluster.clock import Clock
-from cluster.machine.tables import ScheduleRow
+from cluster.machine.stored.schedules.rows import ScheduleRow
 from cluster.policy.timing.catchup import COUNTED_MAX, CatchupDecision
 from cluster.raft_state import RaftState
 

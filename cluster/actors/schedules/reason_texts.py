@@ -1,11 +1,11 @@
 """Explains to people why an occurrence of a schedule has not run or has not succeeded."""
 
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.depends_on_past import blocking_interval
-from cluster.machine.schedules.ledger import MISSING, SHORTEST_DAY_MS, Interval
+from cluster.machine.reducers.schedules.depends_on_past import blocking_interval
+from cluster.machine.reducers.workflows.views import end_reason
 from cluster.machine.state import State
-from cluster.machine.workflows.views import end_reason
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.schedules.rows import MISSING, SHORTEST_DAY_MS, Interval
 from quorate.wire.schedule_logical_time import local_time
 
 REASONS = {

@@ -18,10 +18,10 @@ from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine import views
-from cluster.machine.command_results import Result
+from cluster.machine.base.command_results import Result
 from cluster.machine.commands import ReplanSchedule, SetReleases
 from cluster.machine.effects import Effects
-from cluster.machine.tables import ScheduleRow
+from cluster.machine.stored.schedules.rows import ScheduleRow
 from cluster.policy.timing import (
     TIMING_VERSIONS,
     Calendars,

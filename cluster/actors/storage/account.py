@@ -24,7 +24,7 @@ from cluster.consensus.members.member_health import FullVoters
 from cluster.consensus.read_only_views import snapshot_statuses
 from cluster.machine.base.resource_type import StorageKind
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
+from cluster.machine.reducers.jobs.storage.memory_per_queue import JOB_BYTES
 from cluster.projections.metrics import Metrics
 from cluster.raft_state import RaftState
 from cluster.state_memory.bounded_copying import ForkBrake

@@ -15,13 +15,23 @@ from typing import NamedTuple, get_args
 
 from cluster.machine.base.resource_type import StorageKind
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES, JobCounts, possible_growth
+from cluster.machine.reducers.jobs.storage.memory_per_queue import (
+    JOB_BYTES,
+    JobCounts,
+    possible_growth,
+)
+from cluster.machine.reducers.workflows.advancing import ERRORS_KEPT
+from cluster.machine.reducers.workflows.compensation import is_undo_held
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
-from cluster.machine.workflows.advancing import ERRORS_KEPT
-from cluster.machine.workflows.commands import ITEMS_WITHOUT_ALLOWANCE, StepPlan
-from cluster.machine.workflows.compensation import is_undo_held
-from cluster.machine.workflows.table import WAITING, WORKFLOWS, Step, Workflow
+from cluster.machine.stored.workflows.rows import (
+    ITEMS_WITHOUT_ALLOWANCE,
+    WAITING,
+    Step,
+    StepPlan,
+    Workflow,
+)
+from cluster.machine.stored.workflows.tables.workflows import WORKFLOWS
 
 from .object_sizes import Size, SizeEstimator, sample_of
 

@@ -13,13 +13,13 @@ from cluster.actors.proposals.result_waiters import ResultWaiters
 from cluster.actors.storage.room_gate import RoomGate
 from cluster.actors.workers.completion_merging import CompletionReport
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.machine.jobs.assignment_limit_checks import (
+from cluster.machine.reducers.limits.assignment_checks import (
     LimitScope,
     has_full_limit,
     key_limit_checks,
 )
-from cluster.machine.jobs.keys.limit_key_table import KeyRow
-from cluster.machine.jobs.storage.rows import NO_TIMING
+from cluster.machine.stored.jobs.storage.rows import NO_TIMING
+from cluster.machine.stored.jobs.tables.limit_keys import KeyRow
 from cluster.machine.tables import Job, Tables
 from cluster.raft_state import RaftState
 

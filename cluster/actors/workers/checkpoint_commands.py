@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from msgspec import DecodeError, Raw, json
 
 from cluster.machine.base.feature_levels import LEVEL_19
-from cluster.machine.jobs.checkpoints import SaveCheckpoints
+from cluster.machine.stored.jobs.commands import SaveCheckpoints
 from quorate.wire.workers import CHECKPOINT_TYPES
 
 _TYPES_KEY = json.encode(CHECKPOINT_TYPES)

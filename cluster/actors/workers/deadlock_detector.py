@@ -16,13 +16,13 @@ from cluster.actors.workers.deadlock_resource_holders import WaitingResourceHold
 from cluster.actors.workers.live_progress_and_logs import AwaitedJobOrLock, LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine import views
-from cluster.machine.durable.interrupted_blocks import reserved_block
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.assignment_limit_checks import exemptions_of
-from cluster.machine.jobs.keys.limit_key_table import KeyRow
+from cluster.machine.reducers.limits.assignment_checks import exemptions_of
+from cluster.machine.reducers.locks.interrupted_blocks import reserved_block
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.tables.limit_keys import KeyRow
+from cluster.machine.stored.workflows.rows import Workflow
 from cluster.machine.tables import Job
-from cluster.machine.workflows.table import Workflow
 from cluster.policy.dispatch import ExhaustedResource, exhausted_resources
 from cluster.policy.queue_windows import closed_until_ms
 from cluster.projections.gate_facts_from_job_view import gate_inputs_of

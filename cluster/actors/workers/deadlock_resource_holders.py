@@ -7,12 +7,18 @@ that need the same limit or resource, none of them can ever continue.
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck, exemptions_of, job_limit_checks
-from cluster.machine.limits.table import MS_NS, LimitSubject, without_scope
+from cluster.machine.reducers.gates import wait_reasons
+from cluster.machine.reducers.limits.assignment_checks import (
+    LimitCheck,
+    exemptions_of,
+    job_limit_checks,
+)
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.requirements import meets_requirements
+from cluster.machine.stored.limits.rows import MS_NS, LimitSubject
+from cluster.machine.stored.limits.tables.limits import without_scope
 from cluster.machine.tables import Job
-from cluster.machine.workers.job_requirements import meets_requirements
 from cluster.policy.dispatch import ExhaustedResource
 
 

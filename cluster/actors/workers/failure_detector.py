@@ -24,10 +24,10 @@ from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.overlap import STOP_GRACE_MS
+from cluster.machine.reducers.schedules.overlap import STOP_GRACE_MS
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.time.replicated_timers import OVERDUE_GRACE_MS
 from cluster.machine.tables import Job
-from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.detector")

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import JobFailure
-from cluster.machine.jobs.ending.failed_attempts import DEADLINE_TEXT
-from cluster.machine.jobs.ending.retry_limit import retry_limit
+from cluster.machine.reducers.attempts.failed_attempts import DEADLINE_TEXT
+from cluster.machine.reducers.jobs.ending.retry_limit import retry_limit
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from quorate.wire.retry_backoff import retry_delay_ms

@@ -21,13 +21,13 @@ from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.registry import Attempts, WorkerRegistry, asked_to_stop
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock
-from cluster.machine.shared_value_types import WorkerSpec
-from cluster.machine.workers.capability_labels import (
+from cluster.machine.stored.workers.capability_labels import (
     ASSUMED_PYTHON,
     LACKS_ALL_REPORTS,
     UNDECLARED,
     WAKING_LABEL,
 )
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.raft_state import RaftState
 from quorate.wire.frames.from_node import Assignment
 

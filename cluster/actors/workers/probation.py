@@ -12,7 +12,7 @@ worker pauses. These pauses grow fourfold from a second to ten minutes, and a su
 from dataclasses import dataclass, field
 
 from cluster.actors.dispatch.available_worker_index import LaneKey
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.tables import Job
 
 # Each failed probe can cost a job, so these pauses grow faster than those of a streak.

@@ -1,7 +1,7 @@
 """Bounds how often a job is requeued without a result, which otherwise uses no retry."""
 
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.machine.jobs.ending.failed_attempts import made_progress
+from cluster.machine.reducers.attempts.failed_attempts import made_progress
 from cluster.machine.state import State
 
 RELEASES_MAX = 20  # in a row

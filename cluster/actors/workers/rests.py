@@ -40,12 +40,12 @@ from cluster.actors.workers.failure_streaks import (
 from cluster.actors.workers.probation import Probation
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock
-from cluster.machine.durable.step_journal import Save
 from cluster.machine.effects import Effects, EndedRun
-from cluster.machine.jobs import lifecycle
-from cluster.machine.limits.circuit_breakers import has_open_breaker
+from cluster.machine.reducers.limits.circuit_breakers import has_open_breaker
+from cluster.machine.stored.durable.commands import Save
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.workers.tables.worker_sets import Workers
 from cluster.machine.tables import Job
-from cluster.machine.workers.worker_sets import Workers
 from cluster.raft_state import RaftState
 
 TICK_S = 0.25

@@ -27,11 +27,11 @@ from msgspec import DecodeError, Raw, Struct, json
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.workers.streaming_attempts import StreamingAttempts
-from cluster.machine.durable.step_journal import COMPLETED, FAILED, Function
-from cluster.machine.durable.streamed_calls import StreamedCalls
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.lifecycle import RUNNING
 from cluster.machine.state import State
+from cluster.machine.stored.durable.rows import COMPLETED, FAILED, Function
+from cluster.machine.stored.durable.tables.streamed_calls import StreamedCalls
+from cluster.machine.stored.jobs.lifecycle import RUNNING
 from cluster.raft_state import RaftState
 from quorate.wire.durable import decision_name
 from quorate.wire.durable_values import CUT_OFF

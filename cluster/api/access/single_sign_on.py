@@ -12,7 +12,7 @@ from cluster.api.access.sign_on_error_page import sign_on_error_page
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.cross_site_protection import scheme_of
 from cluster.api.http.endpoint_framework import ENCRYPTION, ApiRequest, Empty, Routes
-from cluster.machine.access.trusted_sso_issuers import SignOnName
+from cluster.machine.stored.access.rows import SignOnName
 from cluster.services.access import single_sign_on as service
 from cluster.services.access.role_permissions import ADMIN, OPEN, READ_QUEUE
 from cluster.services.access.single_sign_on import (

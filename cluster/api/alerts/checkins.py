@@ -6,9 +6,7 @@ from msgspec import Meta
 
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
-from cluster.machine.checkins import (
-    CheckinSignal,
-)
+from cluster.machine.stored.alerts.rows import CheckinSignal
 from cluster.services.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.services.alerts import checkins as service
 from cluster.services.base.pagination import NamesQuery

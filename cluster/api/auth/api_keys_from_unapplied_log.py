@@ -29,19 +29,27 @@ import msgspec
 from cluster.actors.node_parts import NodeParts
 from cluster.api.http.endpoint_framework import Endpoint
 from cluster.consensus import read_only_views as log_views
-from cluster.machine import cells, views
-from cluster.machine.access import api_keys
-from cluster.machine.access import views as access_views
-from cluster.machine.access.key_activity import RevokedKeys
-from cluster.machine.access.tenant_records import TenantRecords
-from cluster.machine.access.tenants import DropTenant
-from cluster.machine.access.trusted_sso_issuers import SetSignOn, SignOns
-from cluster.machine.audit.trail import Signed
-from cluster.machine.base.reducer_registry import REDUCERS
+from cluster.machine import views
 from cluster.machine.commands import decode_command, decode_raw_batch
 from cluster.machine.effects import new_effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from cluster.machine.reducers.access import views as access_views
+from cluster.machine.reducers.registry import REDUCERS
 from cluster.machine.state import State
+from cluster.machine.stored.access.commands import (
+    AddKey,
+    OpenAccess,
+    RevokeKey,
+    RotateKey,
+    SetSignOn,
+)
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.access.tables import Keys, Openings, RevokedKeys, SignOns
+from cluster.machine.stored.audit.commands import Signed
+from cluster.machine.stored.cells.commands import CopyDirectory, JoinCells
+from cluster.machine.stored.cells.tables import Cells, Identities, Placements
+from cluster.machine.stored.tenants.commands import DropTenant
+from cluster.machine.stored.tenants.tables import TenantRecords
 from cluster.raft_state import RaftState
 from cluster.services.access.principals import SECRET_BYTES, Keyring
 from cluster.services.base.errors import ProblemError
@@ -51,22 +59,22 @@ from quorate.wire import decoders
 # Every command that turns access control on or changes a key or a sign-on, and the tables that a
 # keyring reads.
 COMMANDS = (
-    api_keys.OpenAccess,
-    api_keys.AddKey,
-    api_keys.RotateKey,
-    api_keys.RevokeKey,
+    OpenAccess,
+    AddKey,
+    RotateKey,
+    RevokeKey,
     DropTenant,
-    cells.JoinCells,
-    cells.CopyDirectory,
+    JoinCells,
+    CopyDirectory,
     SetSignOn,
 )
 TABLES: tuple[Any, ...] = (
-    api_keys.Openings,
-    api_keys.Keys,
+    Openings,
+    Keys,
     RevokedKeys,
-    cells.Identities,
-    cells.Cells,
-    cells.Placements,
+    Identities,
+    Cells,
+    Placements,
     SignOns,
     TenantRecords,
 )
@@ -195,8 +203,8 @@ class UnappliedKeys:
     """
 
     def __init__(self, node: NodeParts, applied: Keyring) -> None:
-        self.first_key: api_keys.Key | None = None
-        self.recovery_key: api_keys.Key | None = None
+        self.first_key: Key | None = None
+        self.recovery_key: Key | None = None
         self._node = node
         self._raft = node.raft
         self._applied = applied
@@ -219,7 +227,7 @@ class UnappliedKeys:
         if self.first_key is None or not _is_diagnostic(endpoint) or not self.holds_nothing():
             return None
         applied = self._raft.state
-        opened = api_keys.OpenAccess(self.first_key, secrets.token_bytes(SECRET_BYTES))
+        opened = OpenAccess(self.first_key, secrets.token_bytes(SECRET_BYTES))
         provisional = with_changes(applied, [AccessLogEntry(0, applied.now_ms, opened)])
         return self._applied.with_state(_WhileEmpty(self._raft, provisional))
 
@@ -231,7 +239,7 @@ class UnappliedKeys:
         if self.recovery_key is not None and not has_leader:
             changes = [
                 *changes,
-                AccessLogEntry(0, applied.now_ms, api_keys.AddKey(self.recovery_key)),
+                AccessLogEntry(0, applied.now_ms, AddKey(self.recovery_key)),
             ]
         if not changes:
             return self._applied

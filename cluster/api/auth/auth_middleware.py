@@ -32,10 +32,11 @@ from cluster.api.http.errors import HeaderProblemError
 from cluster.api.http.forwarding import SESSION
 from cluster.consensus.read_only_views import is_replica_current
 from cluster.machine import views
-from cluster.machine.access import views as access_views
-from cluster.machine.access.api_keys import Key, has_had_key
-from cluster.machine.jobs import lifecycle
+from cluster.machine.reducers.access import views as access_views
+from cluster.machine.reducers.access.api_keys import has_had_key
 from cluster.machine.state import State
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.jobs import lifecycle
 from cluster.services.access.api_keys import already_enabled_error
 from cluster.services.access.ended_keys import note_if_ended
 from cluster.services.access.principals import (

@@ -19,8 +19,9 @@ from cluster.api.http.api_key_headers import KEY_HEADER
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import NODE_PARTS, ApiRequest, Routes
 from cluster.api.http.forwarding import SESSION
-from cluster.machine import cells
-from cluster.machine.access.key_activity import KeyUse, StoreKeyUses
+from cluster.machine.reducers.cells import directory
+from cluster.machine.stored.access.commands import KeyUse, StoreKeyUses
+from cluster.machine.stored.cells import tables as cells_tables
 from cluster.services.access.principals import PRINCIPAL, Keyring
 from cluster.services.access.proposing import propose
 from cluster.services.access.role_permissions import NODE
@@ -149,8 +150,8 @@ class KeyUseReporter:
 
     async def _send_to_home(self, uses: dict[str, KeyUse]) -> None:
         state = self._node.raft.state
-        home = cells.cells(state).find(cells.HOME)
-        if home is None or cells.own_cell(state) == cells.HOME:
+        home = directory.cells(state).find(cells_tables.HOME)
+        if home is None or directory.own_cell(state) == cells_tables.HOME:
             return
         # A stored use has left the sightings, so it waits here while `home` is unreachable.
         self._for_home.update({use.id: use for use in _unsent(uses, self._sent_uses)})

@@ -16,7 +16,7 @@ from aiohttp import web
 from cluster.actors.node_parts import NodeParts
 from cluster.api.http.endpoint_framework import ApiRequest, Header, Routes
 from cluster.machine import views
-from cluster.machine.durable.questions import questions
+from cluster.machine.reducers.durable.views import questions
 from cluster.projections import queue_activity
 from cluster.services.access.role_permissions import READ
 from cluster.services.base.decoding import encode_json

@@ -64,8 +64,8 @@ from cluster.api.http.turn_limit import TurnLimit
 from cluster.api.jobs.batch_responses import accepted_response, unique_keys_response
 from cluster.history import HistoryError
 from cluster.machine import views
-from cluster.machine.command_results import Rejected, Submitted
-from cluster.machine.jobs.single_submissions import SingleJob
+from cluster.machine.base.command_results import Rejected, Submitted
+from cluster.machine.stored.jobs.commands import SingleJob
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL, Keyring, Principal, key_id_of
 from cluster.services.access.quota_enforcement import SubmissionQuotas

@@ -12,7 +12,8 @@ from cluster.api.auth.auth_middleware import CHECK_INTERVAL_S
 from cluster.api.auth.response_decryption import INLINE_BYTES_MAX
 from cluster.api.fast_connections.fast_connection import ReplyCallback
 from cluster.api.http.minimal_http import WaitRequest, common_headers, json_response
-from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.reducers.gates import wait_reasons
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.views import JobView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL, Keyring, Principal

@@ -12,12 +12,12 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.submission_merging import is_mergeable
 from cluster.api.http.minimal_http import SubmissionHead
 from cluster.api.jobs.batch_body import decode_batch
+from cluster.machine.base.command_results import Rejected, Submitted
 from cluster.machine.base.yielding_generators import run_if_no_yield, run_to_end
-from cluster.machine.cells import HOME
-from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.jobs.single_submissions import SingleJob
+from cluster.machine.stored.cells.tables import HOME
+from cluster.machine.stored.jobs.commands import SingleJob
+from cluster.machine.stored.jobs.rows import KeySet
 from cluster.services.access.key_namespaces import stored_request_key
 from cluster.services.access.principals import Principal
 from cluster.services.access.queue_scope import is_any_elsewhere

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.jobs.description_and_metadata import decode_notes
-from cluster.machine.jobs.lifecycle import READY, RUNNING, STATUS
-from cluster.machine.jobs.storage.rows import NO_TIMING, Job
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.lifecycle import READY, RUNNING, STATUS
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.jobs.storage.rows import NO_TIMING, Job
+from cluster.machine.stored.jobs.tables.notes import decode_notes
 from cluster.services.base.decoding import encode_json
 from cluster.services.base.times import time_text
 from cluster.services.jobs.rendering import format_worker_id, pending_reason, view_of_spec

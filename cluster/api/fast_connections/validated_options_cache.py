@@ -21,10 +21,10 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.api.http.minimal_http import BATCH_PATH, SUBMISSION_PATHS, SubmissionHead
 from cluster.machine.commands import JobGroup
-from cluster.machine.jobs.keys.limit_key_table import JobKey
-from cluster.machine.jobs.single_submissions import SingleJob
-from cluster.machine.shards import ShardMap
-from cluster.machine.task_declarations import Declarations
+from cluster.machine.stored.jobs.commands import SingleJob
+from cluster.machine.stored.jobs.rows import JobKey
+from cluster.machine.stored.shards.rows import ShardMap
+from cluster.machine.stored.tasks.tables import Declarations
 from cluster.services.access.principals import Principal
 from cluster.services.access.queue_scope import is_any_elsewhere
 from cluster.services.base.errors import enforce_rules

@@ -12,7 +12,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from cluster.api.http.api_key_headers import request_api_key
-from cluster.machine.cell_split_table import splits
+from cluster.machine.reducers.splits.views import splits
 from cluster.raft_state import RaftState
 from cluster.services.access.principals import Keyring, for_job_of
 from quorate.wire.cluster import TENANT_HEADER

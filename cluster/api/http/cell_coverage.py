@@ -13,8 +13,8 @@ from msgspec import to_builtins
 
 from cluster.api.http.minimal_http import JOBS_PATH
 from cluster.api.http.response_warnings import warning_headers
-from cluster.machine import cells as tables
-from cluster.machine.shards import shard_map
+from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.shards.shard_map import shard_map
 from cluster.machine.state import State
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.errors import ProblemError

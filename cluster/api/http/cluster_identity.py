@@ -12,7 +12,8 @@ from cluster.api.http.errors import HeaderProblemError
 from cluster.api.http.minimal_http import INDEX_HEADER
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT
 from cluster.consensus.read_only_views import second_cluster_reason
-from cluster.machine import cells, views
+from cluster.machine import views
+from cluster.machine.reducers.cells import directory
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 from cluster.services.base.errors import ProblemError
@@ -81,7 +82,7 @@ def _matches(raft: RaftState, header: str) -> bool:
         raise ProblemError(
             "bad_request", f"Leave out {EXPECTED_CLUSTER_HEADER}: only nodes set this header."
         ) from None
-    cell = cells.identity(raft.state)
+    cell = directory.identity(raft.state)
     return (
         expected.id in ("", own_id(raft))
         and expected.generation <= own_generation(raft)

@@ -44,9 +44,9 @@ from cluster.api.http.idempotency import IdempotentResponses, idempotency_key
 from cluster.api.http.preconditions import require_known_preconditions
 from cluster.api.http.query_decoding import check_path_parameters, decode_query
 from cluster.api.http.secret_references_in_body import needs_resolving, resolved_body
-from cluster.machine.audit.trail import NoteAct
-from cluster.machine.broker_records import records_of
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.broker.records import records_of
+from cluster.machine.stored.audit.commands import NoteAct
 from cluster.services.access.quota_enforcement import SubmissionQuotas
 from cluster.services.access.role_permissions import RequiredPermission
 from cluster.services.access.tenant_name_prefixes import with_tenant

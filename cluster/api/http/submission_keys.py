@@ -10,7 +10,7 @@ from msgspec import Meta
 from cluster.actors.node_parts import NodeParts
 from cluster.api.http.endpoint_framework import ApiRequest, Header
 from cluster.api.http.idempotency import idempotency_key
-from cluster.machine.jobs.keys.repeatable_requests import key_of_job
+from cluster.machine.reducers.jobs.keys.repeatable_requests import key_of_job
 from cluster.services.access.key_namespaces import stored_request_key
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.submission import (

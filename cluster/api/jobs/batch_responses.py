@@ -7,8 +7,8 @@ from aiohttp import web
 from cluster.actors.node_parts import NodeParts
 from cluster.api.http.endpoint_framework import respond
 from cluster.api.http.idempotency import REPLAYED
+from cluster.machine.base.command_results import Submitted
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.command_results import Submitted
 from cluster.machine.state import State
 from cluster.services.base.decoding import encode_json
 from cluster.services.base.errors import ProblemError

@@ -15,7 +15,7 @@ from msgspec import Meta
 
 from cluster.actors.node_parts import NodeParts
 from cluster.api.http.endpoint_framework import ApiRequest, Header, Routes
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.views import JobView
 from cluster.services.access.role_permissions import READ_QUEUE_PAYLOADS
 from cluster.services.base.errors import ProblemError

@@ -20,8 +20,8 @@ from cluster.api.http.submission_keys import (
 from cluster.api.schedules.management import create_once
 from cluster.api.undo import UNDO, UNDO_REQUEST_HEADER, open_undo_if_requested, undo_headers
 from cluster.history import HistoryError
-from cluster.machine.command_results import Submitted
-from cluster.machine.jobs import wait_reasons
+from cluster.machine.base.command_results import Submitted
+from cluster.machine.reducers.gates import wait_reasons
 from cluster.services.access.role_permissions import (
     READ_QUEUE,
     READ_QUEUE_PAYLOADS,

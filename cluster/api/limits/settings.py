@@ -5,9 +5,7 @@ from typing import Any
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Empty, Routes
 from cluster.api.http.named_writes import IF_NONE_MATCH, only_creates
-from cluster.machine.limits.table import (
-    LimitSubject,
-)
+from cluster.machine.stored.limits.rows import LimitSubject
 from cluster.services.access.role_permissions import OPERATE, READ_TENANT
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.name_validation import check_label, validation_error

@@ -17,7 +17,8 @@ from cluster.api.http.api_key_headers import KEY_HEADER
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import AUDIT_SECONDS, ApiRequest, Routes
 from cluster.api.http.forwarding import SESSION
-from cluster.machine.audit.trail import Label, NoteAct
+from cluster.machine.stored.audit.commands import NoteAct
+from cluster.machine.stored.audit.rows import Label
 from cluster.services.access.principals import Keyring
 from cluster.services.access.proposing import propose
 from cluster.services.access.role_permissions import NODE

@@ -3,10 +3,10 @@
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.workers.stream_websocket import CONNECTIONS
-from cluster.machine.access.role_types import TenantName
 from cluster.services.access.role_permissions import ADMIN
 from cluster.services.base.parameters import Query
 from cluster.services.tenants import encryption_and_deletion as service
+from quorate.wire.api_keys import TenantName
 from quorate.wire.tenants import EncryptionAnswer, EncryptionRequest
 
 routes = Routes("access", {"name": TenantName}, cells=Cells.NAMED)

@@ -2,11 +2,11 @@
 
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
-from cluster.machine.access.role_types import TenantName
 from cluster.services.access.role_permissions import ADMIN, OPERATE_TENANT
 from cluster.services.base.parameters import Query
 from cluster.services.tenants import quotas as service
 from cluster.services.tenants.quotas import Quotas, TenantAnswer
+from quorate.wire.api_keys import TenantName
 from quorate.wire.base import Items
 
 routes = Routes("access", {"name": TenantName}, cells=Cells.NAMED)

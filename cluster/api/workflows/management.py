@@ -14,9 +14,7 @@ from cluster.api.http.submission_keys import (
     KEY_TTL,
     key_reader,
 )
-from cluster.machine.workflows.commands import (
-    StepPlan,
-)
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.access.role_permissions import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
 from cluster.services.base.parameters import Query
 from cluster.services.workflows import management as service

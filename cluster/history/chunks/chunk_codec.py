@@ -16,7 +16,7 @@ import msgspec
 from cluster.history.chunks import column_encodings
 from cluster.history.chunks.column_encodings import Column, ConstantColumn, PlainColumn
 from cluster.history.record_types import FinishedJob, HistoryQuery, limit_keys_of
-from cluster.machine.jobs.key_and_date_filter import KeysAndDates
+from cluster.machine.reducers.jobs.key_and_date_filter import KeysAndDates
 from cluster.utils.fast_zlib import compress, decompress
 from quorate.wire.parsing.encoded_attributes import is_created_by
 

@@ -23,8 +23,8 @@ from zlib import crc32
 
 from cluster.history.chunks.chunk_codec import Chunk, ColumnValues
 from cluster.history.record_types import HistoryQuery, limit_keys_of
-from cluster.machine.jobs.description_and_metadata import decode_notes, split_search_words
-from cluster.machine.jobs.key_and_date_filter import KeysAndDates
+from cluster.machine.reducers.jobs.key_and_date_filter import KeysAndDates
+from cluster.machine.stored.jobs.tables.notes import decode_notes, split_search_words
 from quorate.wire.parsing.encoded_attributes import given_key
 
 BAND_BITS, BLOCK_BITS, ROW_BITS = 12, 16, 10

@@ -10,7 +10,7 @@ import struct
 import zlib
 from collections.abc import Iterable
 
-from cluster.machine.jobs.description_and_metadata import Search, index_terms
+from cluster.machine.stored.jobs.tables.notes import Search, index_terms
 
 HASH_BYTES = 3
 BYTES_MAX = 64 << 10  # a chunk with more terms stores NULL and is always read

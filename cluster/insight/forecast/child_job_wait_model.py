@@ -22,10 +22,10 @@ from cluster.insight.forecast.dependency_graph import PARTS_MAX, DependencyGraph
 from cluster.insight.forecast.discrete_time_model import DependencyNode
 from cluster.insight.forecast.excluded_queues_and_tasks import Exclusion, is_excluded
 from cluster.insight.forecast.job_classification import JobKinds
-from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.workflows.rows import Workflow
 from cluster.machine.tables import Job
-from cluster.machine.workflows.table import Workflow
 
 RUNS_MAX = 50  # future runs per schedule whose stages are modelled
 

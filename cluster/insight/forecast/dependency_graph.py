@@ -14,11 +14,10 @@ from cluster.insight.forecast.discrete_time_model import ENDLESS, DependencyNode
 from cluster.insight.forecast.job_classification import JobKinds
 from cluster.insight.forecast.overlap_model import LimitedRun
 from cluster.machine import views
-from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.machine.tables import ScheduleRow
-from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.table import Step, Workflow
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.schedules.rows import ScheduleRow
+from cluster.machine.stored.workflows.rows import Step, StepPlan, Workflow
 from cluster.policy.timing import TimingError, next_occurrence
 
 PARTS_MAX = 20_000

@@ -5,8 +5,9 @@ from collections.abc import Set as AbstractSet
 from cluster.insight.forecast.arrival_prediction import Lane
 from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.worker_pools import CallerVisibility
-from cluster.machine.access.tenant_task_names import task_display_name, tenant_task_name
+from cluster.machine.reducers.tenants.task_names import task_display_name
 from cluster.machine.state import State
+from cluster.machine.stored.tenants.task_names import tenant_task_name
 
 Exclusion = tuple[str, str]  # queue, task or schedule, and its name
 LIST_COMMANDS = {"queue": "queues list", "task": "report --by task", "schedule": "schedules list"}

@@ -22,16 +22,16 @@ from cluster.insight.forecast.key_and_lock_grouping import (
     lock_subject,
 )
 from cluster.insight.forecast.worker_pools import ForecastPools
-from cluster.machine.jobs.assignment_limit_checks import (
+from cluster.machine.reducers.limits.assignment_checks import (
     LimitCheck,
     key_limit_checks,
     limit_checks,
     without_retained,
 )
-from cluster.machine.jobs.keys.limit_key_table import SubjectCosts
-from cluster.machine.limits.table import MS_NS, LimitSubject
-from cluster.machine.shared_value_types import PRIORITY_DEFAULT
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import PRIORITY_DEFAULT
+from cluster.machine.stored.jobs.tables.limit_keys import SubjectCosts
+from cluster.machine.stored.limits.rows import MS_NS, LimitSubject
 from cluster.policy.dispatch import GateInputs, blocking_gates
 from cluster.policy.queue_windows import closed_until_ms
 

@@ -11,12 +11,12 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from cluster.insight.forecast.discrete_time_model import ENDLESS
-from cluster.machine.jobs.assignment_limit_checks import key_limit_checks
-from cluster.machine.jobs.keys.limit_key_table import SubjectCosts
-from cluster.machine.limits.budgets import BudgetCheck
-from cluster.machine.limits.table import MS_NS, Limit, LimitSubject
+from cluster.machine.reducers.limits.assignment_checks import key_limit_checks
+from cluster.machine.reducers.limits.budgets import BudgetCheck
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.tables.limit_keys import SubjectCosts
+from cluster.machine.stored.limits.rows import MS_NS, Limit, LimitSubject
 
 KEYS_MAX = 50  # key values and locks that are modelled individually
 DISTINCT_COST_MAX = 5  # costs of at least this much are replaced by their mean

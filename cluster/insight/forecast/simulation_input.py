@@ -25,11 +25,11 @@ from cluster.insight.forecast.key_and_lock_grouping import (
     with_budget_wait,
 )
 from cluster.insight.forecast.worker_pools import ForecastPools
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import KeyRow
-from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, all_spans, sub_span
-from cluster.machine.limits.budgets import budget_checks, holding, holding_budgets
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import QueueEntry, all_spans, sub_span
+from cluster.machine.reducers.limits.budgets import budget_checks, holding, holding_budgets
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.tables.limit_keys import KeyRow
 from cluster.machine.tables import Job, SpecRow
 
 DRAWS_MAX = 16  # samples per group of jobs that arrive together

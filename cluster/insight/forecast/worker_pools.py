@@ -12,12 +12,11 @@ from cluster.history.pool_size_samples import Queues, WorkerCount
 from cluster.insight.forecast.discrete_time_model import ModelPool
 from cluster.insight.scaling.recommendation_service import pool_names
 from cluster.insight.scaling.worker_pools import LabelledPools
-from cluster.machine.queue_and_task_controls import QueueSet
-from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import Wants, meets_requirements, offered_amount
-from cluster.machine.workers.remembered_pools import PastPools, PoolKey, pool_of
-from cluster.machine.workers.table import WorkerRow
+from cluster.machine.stored.jobs.requirements import Wants, meets_requirements, offered_amount
+from cluster.machine.stored.queues.rows import QueueSet
+from cluster.machine.stored.workers.rows import WorkerRow, WorkerSpec
+from cluster.machine.stored.workers.tables.remembered_pools import PastPools, PoolKey, pool_of
 
 NAMED_MAX = 10
 

@@ -17,16 +17,16 @@ from typing import Any
 import msgspec
 from msgspec import Struct, inspect
 
-from cluster.machine.access.api_keys import AddKey
-from cluster.machine.access.payload_encryption_keys import SetPayloadKey
-from cluster.machine.access.tenants import CopyTenants, SetQuotas
-from cluster.machine.audit.trail import Entry, NoteAct, Signed
-from cluster.machine.cells import CopyDirectory
 from cluster.machine.commands import Batch, Unreadable, decode_command
-from cluster.machine.jobs.commands import ChangeJob, Remade
-from cluster.machine.jobs.keys.key_table import PageEntry
-from cluster.machine.jobs.storage.snapshot_columns import NUMBER_FIELDS, split_payloads
-from cluster.machine.limits.table import LimitSubject
+from cluster.machine.stored.access.commands import AddKey
+from cluster.machine.stored.audit.commands import NoteAct, Signed
+from cluster.machine.stored.audit.rows import Entry
+from cluster.machine.stored.cells.commands import CopyDirectory
+from cluster.machine.stored.jobs.commands import ChangeJob, Remade
+from cluster.machine.stored.jobs.storage.snapshot_columns import NUMBER_FIELDS, split_payloads
+from cluster.machine.stored.jobs.tables.keys import PageEntry
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.tenants.commands import CopyTenants, SetPayloadKey, SetQuotas
 from quorate.wire.parsing.encoded_attributes import creator_tags, split_creator
 
 # Fields that stay unmasked, because they hold settings that the state machine or a reader needs.

@@ -13,9 +13,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine import views
-from cluster.machine.ids_after_restore import ID_SKIP_UNIT
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.nodes.ids_after_restore import ID_SKIP_UNIT
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
 
 from .condition_language import NamedResource, OldestJobCondition, parse_condition, similar_names
 from .operator_actions import CLUSTER_ACTOR, ActionCollector, OperatorAction

@@ -10,11 +10,11 @@ from difflib import get_close_matches
 from typing import NamedTuple, Protocol, get_args
 
 from cluster.machine import views
-from cluster.machine.jobs import lifecycle
-from cluster.machine.limits.table import LimitSubject
-from cluster.machine.queue_and_task_controls import ControlKind
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.queues.rows import ControlKind
 from cluster.machine.tables import Job
 from quorate.wire.parsing.durations import parse_duration
 

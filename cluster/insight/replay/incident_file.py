@@ -21,13 +21,13 @@ from cluster.backup.manifest import STATE
 from cluster.backup.tar_format import CHUNK_BYTES, size_and_checksum, stream_tar
 from cluster.consensus import write_snapshot_copy
 from cluster.machine import snapshot
-from cluster.machine.access.views import tenants
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.edit_pending_jobs import job_version
+from cluster.machine.reducers.cells.directory import tenants
+from cluster.machine.reducers.jobs.edit_pending_jobs import job_version
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.tables import Job
 from cluster.startup.consensus_settings import release
 

@@ -14,18 +14,22 @@ from msgspec import Struct
 
 from cluster.backup.log_archive import format_utc
 from cluster.machine import views
-from cluster.machine.access.tenant_task_names import task_display_name, tenant_task_name
-from cluster.machine.audit.apply_and_audit import AUDITED
-from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.commands import decode_command
-from cluster.machine.limits.table import Rate, rate_text
-from cluster.machine.queue_and_task_controls import ALL_QUEUES
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.reducers.audit.apply_and_audit import AUDITED
+from cluster.machine.reducers.tenants.task_names import task_display_name
+from cluster.machine.reducers.undo.deleted_schedules import decode_schedule
 from cluster.machine.state import State
-from cluster.machine.undo.commands import Undo
-from cluster.machine.undo.deleted_schedules import decode_schedule
-from cluster.machine.undo.log import LIST_ONLY_KINDS, UndoEntry
-from cluster.machine.workers.table import RegisterWorker, RemoveWorker
+from cluster.machine.stored.audit.commands import NoteAct, Signed
+from cluster.machine.stored.audit.rows import Entry
+from cluster.machine.stored.limits.rows import Rate
+from cluster.machine.stored.limits.tables.limits import rate_text
+from cluster.machine.stored.queues.rows import ALL_QUEUES
+from cluster.machine.stored.tenants.task_names import tenant_task_name
+from cluster.machine.stored.undo.commands import Undo
+from cluster.machine.stored.undo.rows import UndoEntry
+from cluster.machine.stored.undo.tables import LIST_ONLY_KINDS
+from cluster.machine.stored.workers.commands import RegisterWorker, RemoveWorker
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.wire.parsing.encoded_attributes import templates_in
 

@@ -16,12 +16,12 @@ from msgspec import Struct
 
 from cluster.machine import snapshot
 from cluster.machine.apply import Strictness, apply
-from cluster.machine.audit.trail import Signed
-from cluster.machine.base.reducer_registry import RecordTable
+from cluster.machine.base.table_protocols import RecordTable
 from cluster.machine.commands import Batch, Unreadable, decode_batch, decode_command
-from cluster.machine.jobs.storage.rows import Job
-from cluster.machine.schedules.snapshot_format import schedule_entry
 from cluster.machine.state import State
+from cluster.machine.stored.audit.commands import Signed
+from cluster.machine.stored.jobs.storage.rows import Job
+from cluster.machine.stored.schedules.snapshot_format import schedule_entry
 from cluster.state_memory.spilling import in_memory
 from cluster.timerwheel import Timer
 

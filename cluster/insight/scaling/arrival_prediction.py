@@ -13,7 +13,7 @@ from functools import partial
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, EncodedTotals, read_encoded
 from cluster.history.hourly_and_daily_totals import DUE_STEP_MS as STEP_MS
 from cluster.history.record_types import HistoryError
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
+from cluster.machine.stored.queues.rows import NOTIFICATION_LANE
 lazy from cluster.history.background_writer import History
 lazy from cluster.history.sqlite_store import HistoryDatabase
 

@@ -21,10 +21,10 @@ from cluster.insight.scaling.slot_demand import (
     count_waiting,
 )
 from cluster.insight.scaling.worker_pools import LabelledPools, UnlabelledPools, build_pools
-from cluster.machine.time.jobs_due_soon import JobProfile, count_due_until
-from cluster.machine.workers.job_requirements import RESOURCE_PREFIX
-from cluster.machine.workers.remembered_pools import PoolKey, pool_of
-from cluster.machine.workers.table import WorkerRow
+from cluster.machine.reducers.time.jobs_due_soon import JobProfile, count_due_until
+from cluster.machine.stored.jobs.requirements import RESOURCE_PREFIX
+from cluster.machine.stored.workers.rows import WorkerRow
+from cluster.machine.stored.workers.tables.remembered_pools import PoolKey, pool_of
 lazy from cluster.history.background_writer import History
 lazy from cluster.insight.scaling.arrival_prediction import ArrivalPredictor, ExpectedArrivals
 lazy from cluster.machine.effects import Effects

@@ -14,8 +14,8 @@ from cluster.clock import Clock
 from cluster.history.hourly_and_daily_totals import DAY_MS, JobTotals, TotalsKey
 from cluster.history.record_types import HistoryError
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import lifecycle
-from cluster.machine.workers.attempt_cost import correction_ms
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.attempt_cost import correction_ms
 
 log = logging.getLogger("quorate.scaling")
 

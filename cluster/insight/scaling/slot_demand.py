@@ -18,17 +18,17 @@ from cluster.history.hourly_and_daily_totals import DUE_STEP_MS
 from cluster.insight.scaling.run_time_estimates import RunTimeEstimates
 from cluster.insight.scaling.worker_pools import ScalingPool, WorkerPools
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs.assignment_limit_checks import (
+from cluster.machine.reducers.limits.assignment_checks import (
     LimitCheck,
     job_limit_checks,
     without_retained,
 )
-from cluster.machine.jobs.keys.limit_key_table import KeyRow
-from cluster.machine.limits.budgets import holding_budgets
-from cluster.machine.limits.table import LimitSubject
+from cluster.machine.reducers.limits.budgets import holding_budgets
+from cluster.machine.reducers.time.jobs_due_soon import JobProfile
 from cluster.machine.state import State
-from cluster.machine.time.jobs_due_soon import JobProfile
-from cluster.machine.workers.remembered_pools import PoolKey
+from cluster.machine.stored.jobs.tables.limit_keys import KeyRow
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.workers.tables.remembered_pools import PoolKey
 from cluster.policy.dispatch import GateInputs, may_start
 from cluster.policy.queue_windows import closed_until_ms
 

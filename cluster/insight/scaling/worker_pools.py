@@ -6,17 +6,22 @@ from itertools import chain
 from typing import NamedTuple
 
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.reducers.time.jobs_due_soon import JobProfile
 from cluster.machine.state import State
-from cluster.machine.time.jobs_due_soon import JobProfile
-from cluster.machine.workers.job_requirements import (
+from cluster.machine.stored.jobs.requirements import (
     RESOURCE_PREFIX,
     Wants,
     meets_requirements,
     offered_amount,
 )
-from cluster.machine.workers.remembered_pools import PastPool, PastPools, PoolKey, pool_of
+from cluster.machine.stored.queues.rows import NOTIFICATION_LANE
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workers.tables.remembered_pools import (
+    PastPool,
+    PastPools,
+    PoolKey,
+    pool_of,
+)
 from cluster.projections.queue_activity import sleeping_ids, used_slots
 from quorate.wire.workers import BUILT_IN_TASKS
 

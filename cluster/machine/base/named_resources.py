@@ -3,27 +3,23 @@
 `tests/machine/example_resource_type.py` is a complete example.
 """
 
-from collections.abc import Iterator
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
-from cluster.machine.base.reducer_registry import KeyedTable
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count
+from cluster.machine.base.table_protocols import KeyedTable
 from cluster.machine.base.tenant_row_quotas import (
     Tenancy,
     TenantUsage,
     prefix_owner,
     table_full_message,
 )
-from cluster.machine.command_results import Rejected
-
-if TYPE_CHECKING:
-    from cluster.machine.state import State
 
 # Longer than the API allows, because the stored name starts with the tenant's name.
 ResourceName = Annotated[str, Meta(min_length=1, max_length=250)]
@@ -125,11 +121,3 @@ def named_table_errors(
             table_full_message(f"{name}s", table.rows_max, table.rows_share),
         ),
     }
-
-
-def delete_prefixed_rows(state: State, table: type[Any], tenant: str) -> Iterator[None]:
-    """Delete the rows whose names have the tenant's prefix."""
-    rows = state.tables[table]
-    for name in [row.name for row in rows.rows() if row.name.startswith(f"{tenant}.")]:
-        rows.drop(name)
-        yield

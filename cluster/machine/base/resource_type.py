@@ -10,8 +10,8 @@ from typing import Any, Literal, TypeAlias
 
 from msgspec import Struct
 
-from cluster.machine.base.reducer_registry import AnyTable
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.base.table_protocols import AnyTable
 
 # The lines of a node's account of memory and disk.
 StorageKind: TypeAlias = Literal[

@@ -2,10 +2,8 @@
 run."""
 
 from collections.abc import Generator
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from cluster.machine.command_results import Result
+from cluster.machine.base.command_results import Result
 
 type Yielding[T] = Generator[None, None, T]
 

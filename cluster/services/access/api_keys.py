@@ -7,16 +7,11 @@ from datetime import UTC, datetime
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.machine import views
-from cluster.machine.access import views as access_views
-from cluster.machine.access.api_keys import (
-    AddKey,
-    Key,
-    OpenAccess,
-    RevokeKey,
-    RotateKey,
-)
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.access import views as access_views
 from cluster.machine.state import State
+from cluster.machine.stored.access.commands import AddKey, OpenAccess, RevokeKey, RotateKey
+from cluster.machine.stored.access.rows import Key
 from cluster.services.access.principals import (
     PRINCIPAL,
     SECRET_BYTES,

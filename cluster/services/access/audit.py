@@ -13,11 +13,12 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.access import views as access_views
-from cluster.machine.access.api_keys import Keys
-from cluster.machine.audit.trail import JSON_NULL, Entry, signature_tenant
+from cluster.machine.reducers.audit import views as access_views
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
+from cluster.machine.stored.access.tables import Keys
+from cluster.machine.stored.audit.rows import JSON_NULL, Entry
+from cluster.machine.stored.audit.tables import signature_tenant
 from cluster.services.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.errors import ProblemError

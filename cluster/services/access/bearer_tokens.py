@@ -9,9 +9,9 @@ import hashlib
 import json
 from typing import Any, NamedTuple
 
-from cluster.machine.access import views
-from cluster.machine.access.api_keys import Key
-from cluster.machine.access.trusted_sso_issuers import SignOn
+from cluster.machine.reducers.access import views as access_views
+from cluster.machine.reducers.tenants import views as tenants_views
+from cluster.machine.stored.access.rows import Key, SignOn
 from cluster.services.access.oidc_token_verification import (
     Issuers,
     require_grant,
@@ -77,7 +77,7 @@ class BearerTokens:
     def _is_current(self, state: State, known: _Verified) -> bool:
         sign_on = known.sign_on
         return (
-            views.sign_ons(state).find(sign_on.name) is sign_on
+            access_views.sign_ons(state).find(sign_on.name) is sign_on
             and self._issuers.cached_keys(sign_on.issuer) is known.signing_keys
         )
 
@@ -91,7 +91,7 @@ def _key_for(state: State, sign_on: SignOn, claims: dict[str, Any], now_ms: int)
     name = f"{subject if subject.isprintable() else ascii(subject)} at {sign_on.issuer}"
     name = name[:LABEL_CHARACTERS_MAX].strip()
     grant = require_grant(sign_on, claims, name)
-    if grant.tenant and not views.is_tenant(state, grant.tenant):
+    if grant.tenant and not tenants_views.is_tenant(state, grant.tenant):
         raise ProblemError(
             "forbidden",
             f"this token is for the tenant {grant.tenant}, which does not exist yet: an admin can "

@@ -14,12 +14,15 @@ from pathlib import Path
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.machine import cells, views
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
-from cluster.machine.access.role_types import Role
-from cluster.machine.command_results import Rejected
+from cluster.machine import views
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.cells import directory
+from cluster.machine.stored.access.commands import AddKey, OpenAccess
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.cells import tables as cells_tables
 from cluster.services.access.principals import KEY_PREFIX, SECRET_BYTES, hash_secret
 from cluster.startup.preflight import NodeStartError
+from quorate.wire.api_keys import Role
 from quorate.wire.parsing.env_value_cleanup import strip_quotes
 from quorate.wire.parsing.text_encodings import read_text
 
@@ -106,7 +109,7 @@ async def add_worker_key(node: NodeParts, key: Key) -> None:
     has had that key. A cell gets its keys from `home`."""
     raft = node.raft
     SIGNER.set(f"{key.name} ({key.id})")
-    while cells.own_cell(raft.state) == cells.HOME:
+    while directory.own_cell(raft.state) == cells_tables.HOME:
         activation = views.access_activation(raft.state)
         if activation is not None and key.id in activation.added_once:
             _warn_unless_valid(node, key)

@@ -8,7 +8,7 @@ and only for an hour. The notice and its metric end 15 minutes after the last re
 import hmac
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.access.key_activity import RevokedKeys
+from cluster.machine.stored.access.tables import RevokedKeys
 from cluster.services.access.principals import KEY_PREFIX, hash_secret, key_id_of
 
 

@@ -16,12 +16,12 @@ from functools import lru_cache
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.machine import views
-from cluster.machine.access.api_keys import Keys
-from cluster.machine.jobs.keys.key_table import KeyRecord
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import RECEIPT_PREFIX
-from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.unique_keys import holder, taken_by
-from cluster.machine.workflows.views import end_of_key
+from cluster.machine.reducers.workflows.unique_keys import holder, taken_by
+from cluster.machine.reducers.workflows.views import end_of_key
+from cluster.machine.stored.access.tables import Keys
+from cluster.machine.stored.jobs.rows import RECEIPT_PREFIX
+from cluster.machine.stored.jobs.tables.keys import KeyRecord
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.access.finished_jobs import queue_of_finished
 from cluster.services.access.principals import ANYBODY, PRINCIPAL, Principal, prefix_for_tenant
 from cluster.services.access.sending_job import SENDING_JOB, require_unshared_key

@@ -8,8 +8,8 @@ from typing import Any
 from msgspec import Struct
 
 from cluster.actors.node_parts import NodeParts
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.base.named_resources import NamedTable
-from cluster.machine.command_results import Rejected
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import problem_from_rejection

@@ -19,8 +19,8 @@ from urllib.parse import quote_plus, urlencode, urlsplit
 
 import msgspec
 
-from cluster.machine.access import views
-from cluster.machine.access.trusted_sso_issuers import Grant, SignOn
+from cluster.machine.reducers.access import views
+from cluster.machine.stored.access.rows import Grant, SignOn
 from cluster.services.base.errors import CredentialError, ProblemError
 from quorate.system.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
 from quorate.wire import decoders

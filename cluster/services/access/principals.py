@@ -13,10 +13,12 @@ from typing import NamedTuple, Protocol, Self
 
 from cluster.actors.expiring_keys import ExpiringKeys
 from cluster.actors.node_parts import NodeParts, Singletons
-from cluster.machine import cells, views
-from cluster.machine.access.api_keys import Key
-from cluster.machine.access.views import has_tenants, is_tenant
-from cluster.machine.queue_and_task_controls import QueueSet
+from cluster.machine import views
+from cluster.machine.reducers.cells import directory
+from cluster.machine.reducers.tenants.views import has_tenants, is_tenant
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.cells import tables as cells_tables
+from cluster.machine.stored.queues.rows import QueueSet
 from cluster.services.access.role_permissions import ROLES, AccessRight, RequiredPermission
 from cluster.services.base.errors import CredentialError
 lazy from cluster.clock import Clock
@@ -376,8 +378,8 @@ class Keyring:
 
     def _in_cell(self, principal: Principal, cell: str) -> Principal | None:
         state = self._raft.state
-        if cells.identity(state) is None:
-            return principal if cell in ("", cells.HOME) else None
+        if directory.identity(state) is None:
+            return principal if cell in ("", cells_tables.HOME) else None
         return _with_cell(state, principal, cell)
 
     def _row(self, credential: str) -> Key | None:
@@ -409,9 +411,9 @@ def _principal_of_token(key: Key) -> Principal:
 
 def _with_cell(state: State, principal: Principal, chosen: str) -> Principal:
     """Adds the cell that serves the caller: the chosen one, or else the one with all its queues."""
-    owners = {cells.owner_of(state, queue) or cells.HOME for queue in principal.queues}
-    default_cell = owners.pop() if len(owners) == 1 else cells.HOME
-    cell, local_cell = chosen or default_cell, cells.own_cell(state)
+    owners = {directory.owner_of(state, queue) or cells_tables.HOME for queue in principal.queues}
+    default_cell = owners.pop() if len(owners) == 1 else cells_tables.HOME
+    cell, local_cell = chosen or default_cell, directory.own_cell(state)
     is_foreign = cell != local_cell or (bool(principal.tenant) and default_cell != local_cell)
     return principal._replace(cell=cell, is_pinned=bool(chosen), is_foreign=is_foreign)
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.command_results import Rejected, Result
+from cluster.machine.base.command_results import Rejected, Result
 from cluster.machine.commands import (
     Command,
 )

@@ -17,19 +17,19 @@ from cluster.machine.commands import (
     StartBackfill,
     TriggerSchedule,
 )
-from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.jobs.links.tables import CALLBACKS
-from cluster.machine.schedules.commands import CancelBackfill
+from cluster.machine.reducers.workflows.graph_replacement import new_plans
 from cluster.machine.state import State
-from cluster.machine.views import JobFilter
-from cluster.machine.workflows.commands import (
+from cluster.machine.stored.jobs.rows import Callback
+from cluster.machine.stored.jobs.tables.links import CALLBACKS
+from cluster.machine.stored.schedules.commands import CancelBackfill
+from cluster.machine.stored.workflows.commands import (
     MarkStep,
     RerunSteps,
     RerunWithGraph,
     RetryWorkflow,
-    StepPlan,
 )
-from cluster.machine.workflows.graph_replacement import new_plans
+from cluster.machine.stored.workflows.rows import StepPlan
+from cluster.machine.views import JobFilter
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.errors import ProblemError

@@ -9,9 +9,9 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import QuotaDemand, QuotaRefusal
 from cluster.machine import views
-from cluster.machine.access import views as access_views
-from cluster.machine.access.tenants import Tenant
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
+from cluster.machine.reducers.tenants import views as access_views
+from cluster.machine.stored.tenants.rows import Tenant
 from cluster.services.access.principals import PRINCIPAL, Principal, prefix_for_tenant
 from cluster.services.base.errors import ProblemError
 from quorate.wire.tenants import SUBMISSIONS_MAX, quota_command

@@ -3,7 +3,7 @@ declare."""
 
 from typing import Literal, NamedTuple
 
-from cluster.machine.access.role_types import Role
+from quorate.wire.api_keys import Role
 
 AccessRight = Literal[
     "open", "read", "payloads", "submit", "work", "answer", "operate", "admin", "node"

@@ -13,17 +13,14 @@ from msgspec import UNSET
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.machine import views
-from cluster.machine.access import views as access_views
-from cluster.machine.access.secrets import (
-    BindSecret,
-    Secret,
-    SetSecret,
-    tasks_bound_to,
-)
-from cluster.machine.command_results import Rejected
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.access import views as access_views
+from cluster.machine.reducers.access.secrets import tasks_bound_to
 from cluster.machine.state import State
+from cluster.machine.stored.access.commands import BindSecret, SetSecret
+from cluster.machine.stored.access.rows import Secret
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.services.access.proposing import propose

@@ -15,11 +15,13 @@ from msgspec import Meta, Struct
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_at_rest import Encryption
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.machine.access import views
-from cluster.machine.access.api_keys import AddKey, Key, RevokeKey
-from cluster.machine.access.tenants import SetQuotas, Tenant
-from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.access import views as access_views
+from cluster.machine.reducers.tenants import views as tenants_views
+from cluster.machine.stored.access.commands import AddKey, RevokeKey, SetSignOn
+from cluster.machine.stored.access.rows import Grant, Key, SignOn
+from cluster.machine.stored.tenants.commands import SetQuotas
+from cluster.machine.stored.tenants.rows import Tenant
 from cluster.machine.views import keys
 from cluster.services.access.api_keys import new_key_view, require_access_control
 from cluster.services.access.oidc_token_verification import (
@@ -95,14 +97,14 @@ def _sign_on_view(row: SignOn) -> SignOnAnswer:
 
 
 def _require_sign_on(node: NodeParts, name: str) -> SignOn:
-    row = views.sign_ons(node.raft.state).find(name)
+    row = access_views.sign_ons(node.raft.state).find(name)
     if row is None:
         raise problem_from_rejection(Rejected.UNKNOWN_SIGN_ON)
     return row
 
 
 def list_sign_ons(node: NodeParts) -> SignOnsAnswer:
-    rows = sorted(views.sign_ons(node.raft.state).rows(), key=lambda row: row.name)
+    rows = sorted(access_views.sign_ons(node.raft.state).rows(), key=lambda row: row.name)
     return SignOnsAnswer([_sign_on_view(row) for row in rows])
 
 
@@ -130,7 +132,7 @@ async def put_sign_on(node: NodeParts, name: str, request: SignOnRequest) -> Sig
 async def _create_tenants(node: NodeParts, row: SignOn) -> None:
     """A bearer token stores no key, so it cannot create its tenant as a first key does."""
     for tenant in sorted({grant.tenant for grant in row.grants if grant.tenant}):
-        if not views.is_tenant(node.raft.state, tenant):
+        if not tenants_views.is_tenant(node.raft.state, tenant):
             await propose(node, SetQuotas(Tenant(tenant)))
 
 

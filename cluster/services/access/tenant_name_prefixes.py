@@ -6,12 +6,9 @@ caller without a tenant sees the full names.
 """
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
-from cluster.machine.access.tenant_task_names import (
-    TENANT_SEPARATOR,
-    qualified_task_name,
-    task_display_name,
-)
-from cluster.machine.limits.table import without_scope
+from cluster.machine.reducers.tenants.task_names import task_display_name
+from cluster.machine.stored.limits.tables.limits import without_scope
+from cluster.machine.stored.tenants.task_names import TENANT_SEPARATOR, qualified_task_name
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.name_validation import validation_error
 

@@ -9,16 +9,16 @@ from cluster.actors.payloads.command_encryption import queues_in
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.history.record_types import HistoryQuery
 from cluster.machine import views
-from cluster.machine.access.tenant_records import NO_TENANT
-from cluster.machine.access.views import is_tenant
-from cluster.machine.applications.tables import Versions
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.event_rules import Rule, Rules
-from cluster.machine.incoming_webhooks import Hook, Hooks
-from cluster.machine.queue_and_task_controls import QueueSet
-from cluster.machine.splitting.cross_tenant_references import sources_of_jobs
+from cluster.machine.reducers.splits.cross_tenant_references import sources_of_jobs
+from cluster.machine.reducers.tenants.views import is_tenant
+from cluster.machine.reducers.workflows import views as workflow_views
 from cluster.machine.state import State
-from cluster.machine.workflows import views as workflow_views
+from cluster.machine.stored.applications.tables import Versions
+from cluster.machine.stored.hooks.rows import Hook, Rule
+from cluster.machine.stored.hooks.tables import Hooks, Rules
+from cluster.machine.stored.queues.rows import QueueSet
+from cluster.machine.stored.tenants.tables import NO_TENANT
 from cluster.services.access.principals import prefix_for_tenant
 from cluster.services.base.errors import ProblemError
 

@@ -12,10 +12,18 @@ from cluster.actors.alerts.notification_formats import (
 from cluster.actors.alerts.notification_sender import NotDeliveredError, decrypted_channel
 from cluster.actors.alerts.notification_worker import delivery_command
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.alerts.channels import TEXT_CHARACTERS_MAX, Channel, SetChannel, channels
-from cluster.machine.alerts.table import Alert, Escalation, Incident, alerts, escalations
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
+from cluster.machine.reducers.alerts.channels import channels
+from cluster.machine.reducers.alerts.views import alerts, escalations
 from cluster.machine.state import State
+from cluster.machine.stored.alerts.commands import SetChannel
+from cluster.machine.stored.alerts.rows import (
+    TEXT_CHARACTERS_MAX,
+    Alert,
+    Channel,
+    Escalation,
+    Incident,
+)
+from cluster.machine.stored.queues.rows import NOTIFICATION_LANE
 from cluster.services.access.named_rows import page_of_rows
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose

@@ -11,15 +11,9 @@ from functools import partial
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_envelopes import KEY_DELETED_TEXT
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
-from cluster.machine.checkins import (
-    MESSAGE_CHARACTERS_MAX,
-    Checkin,
-    CheckinSignal,
-    DeleteCheckin,
-    HearCheckin,
-    PutCheckin,
-    checkins,
-)
+from cluster.machine.reducers.alerts.checkins import checkins
+from cluster.machine.stored.alerts.commands import DeleteCheckin, HearCheckin, PutCheckin
+from cluster.machine.stored.alerts.rows import MESSAGE_CHARACTERS_MAX, Checkin, CheckinSignal
 from cluster.policy.next_expected_checkin import expected_ms
 from cluster.policy.timing import TimingError
 from cluster.services.access.named_rows import named_row, page_of_rows

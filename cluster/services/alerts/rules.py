@@ -19,20 +19,13 @@ from cluster.actors.alerts.schedule_health import without_cause
 from cluster.actors.alerts.watched_values import RUN_FAILED
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.alerts.channels import channels
-from cluster.machine.alerts.table import (
-    Alert,
-    Incident,
-    SetAlert,
-    SetEscalatingAlert,
-    alerts,
-    escalations,
-    incident_responses,
-    incidents,
-)
 from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.checkins import checkins
+from cluster.machine.reducers.alerts.channels import channels
+from cluster.machine.reducers.alerts.checkins import checkins
+from cluster.machine.reducers.alerts.views import alerts, escalations, incident_responses, incidents
+from cluster.machine.stored.alerts.commands import SetAlert, SetEscalatingAlert
+from cluster.machine.stored.alerts.rows import Alert, Incident
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 from cluster.services.access.named_rows import page_of_rows
 from cluster.services.access.payload_redaction import may_see_errors

@@ -6,13 +6,13 @@ from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.footprint import ANY_QUEUE
 from cluster.actors.applications.stored_work import Kind, Lane, jobs_by_lane, stored_work
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.applications.standing import Standing, standing_of
-from cluster.machine.applications.tables import Version
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs.lifecycle import READY
-from cluster.machine.jobs.links.priority_inheritance import PENDING
-from cluster.machine.schedules.following_runs import is_unstarted
+from cluster.machine.reducers.jobs.links.priority_inheritance import PENDING
+from cluster.machine.reducers.schedules.following_runs import is_unstarted
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.applications.standing import Standing, standing_of
+from cluster.machine.stored.jobs.lifecycle import READY
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from quorate.wire.applications import VERSION_LABEL, FindingView

@@ -30,24 +30,22 @@ from cluster.actors.applications.stored_work import (
 )
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.standing import current_versions, is_deployed
-from cluster.machine.applications.tables import (
-    Application,
-    Version,
-    WorkerVersions,
-)
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.event_rules import Rule, event_rule_table
-from cluster.machine.incoming_webhooks import Hook, hooks
-from cluster.machine.schedules.following_runs import (
+from cluster.machine.reducers.applications.standing import is_deployed
+from cluster.machine.reducers.hooks.views import event_rule_table, hooks
+from cluster.machine.reducers.schedules.following_runs import (
     has_no_results,
     has_progress,
     is_unstarted,
     may_take_graph,
     would_be_undone,
 )
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.stored.applications.rows import Application, Version
+from cluster.machine.stored.applications.standing import current_versions
+from cluster.machine.stored.applications.tables import WorkerVersions
+from cluster.machine.stored.hooks.rows import Hook, Rule
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workflows.rows import Workflow
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.applications.future_calls import (

@@ -3,19 +3,13 @@
 import shlex
 from collections.abc import Iterator
 
-from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR
-from cluster.machine.applications.tables import Application
-from cluster.machine.limits.limit_sources import scope_of
-from cluster.machine.limits.strictest_limits import ReleaseLimit, binding, strictest
-from cluster.machine.limits.table import (
-    Limit,
-    LimitField,
-    LimitSubject,
-    rate_text,
-    scoped_name,
-    without_scope,
-)
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Application
+from cluster.machine.stored.declared_limits.sources import scope_of
+from cluster.machine.stored.declared_limits.strictest import ReleaseLimit, binding, strictest
+from cluster.machine.stored.limits.rows import Limit, LimitField, LimitSubject
+from cluster.machine.stored.limits.tables.limits import rate_text, scoped_name, without_scope
+from cluster.machine.stored.tenants.task_names import TENANT_SEPARATOR
 from cluster.services.access.tenant_name_prefixes import without_tenant
 
 

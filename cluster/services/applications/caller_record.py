@@ -10,13 +10,14 @@ Each cell keeps its own record. A deploy passes if a cell without jobs of the ta
 and another cell has the note.
 """
 
-from cluster.machine.applications.own_calls import CalledKind
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import CalledKind
 from quorate.wire.applications import FindingView
 
 
 class CallerRecord:
-    """Collects the findings of one plan by what `machine.applications.own_calls` says of them."""
+    """Collects the findings of one plan by what `machine.reducers.applications.own_calls` says of
+    them."""
 
     def __init__(self, state: State, application: str) -> None:
         self._table = state.tables.own_calls

@@ -18,17 +18,15 @@ from cluster.actors.errors import Overloaded
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, TenantsMixed
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.reducers import workers_of
-from cluster.machine.applications.tables import Application, Version, WorkerVersions
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.task_declarations import (
-    DEFINITION_BYTES_MAX,
-    DeleteDeclaration,
-    PutDeclaration,
-    declarations,
-    row_name,
-)
-from cluster.machine.workers.remembered_pools import is_or_was_served
+from cluster.machine.reducers.deploys.versions import workers_of
+from cluster.machine.reducers.tasks.views import declarations
+from cluster.machine.reducers.workers.remembered_pools import is_or_was_served
+from cluster.machine.stored.applications.rows import Application, Version
+from cluster.machine.stored.applications.tables import WorkerVersions
+from cluster.machine.stored.tasks.commands import DeleteDeclaration, PutDeclaration
+from cluster.machine.stored.tasks.rows import DEFINITION_BYTES_MAX
+from cluster.machine.stored.tasks.tables import row_name
 from cluster.services.access.principals import prefix_for_tenant
 from cluster.services.access.queue_scope import ANY
 from cluster.services.applications.manifest import acting_for, read_declared

@@ -7,7 +7,7 @@ from msgspec import UNSET, Raw, UnsetType, json
 from cluster.actors.applications.call_comparison import exact_form, written_result
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.tables import Version
+from cluster.machine.stored.applications.rows import Version
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.manifests.stored_manifests import stored_manifest

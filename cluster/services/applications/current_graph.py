@@ -6,10 +6,9 @@ from msgspec.structs import replace
 
 from cluster.actors.applications.graph_differences import step_code
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.applications.tables import Version
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workflows.rows import StepPlan, Workflow
 from cluster.services.applications.input_fields import InputFields
 from cluster.services.applications.manifest import plans_of
 from cluster.services.base.errors import ProblemError

@@ -7,8 +7,8 @@ may have that definition.
 from cluster.actors.applications.live_versions import POOLS_MAX, active_workers
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
-from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.stored.applications.rows import Application, Version
 from cluster.services.applications.definitions import (
     DefinitionKey,
     Definitions,

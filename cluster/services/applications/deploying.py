@@ -10,13 +10,14 @@ from cluster.actors.applications.live_versions import has_workers, keeps_newer_r
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, TenantsMixed
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.reducers import is_switched_to, widened
-from cluster.machine.applications.resource_type import DeployRelease, StoreVersion, SwitchVersion
-from cluster.machine.applications.tables import Application, Version
+from cluster.machine.base.command_results import Rejected, Result
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.cells import HOME, own_cell
-from cluster.machine.command_results import Rejected, Result
+from cluster.machine.reducers.cells.directory import own_cell
+from cluster.machine.reducers.deploys.versions import is_switched_to, widened
 from cluster.machine.state import State
+from cluster.machine.stored.applications.commands import DeployRelease, StoreVersion, SwitchVersion
+from cluster.machine.stored.applications.rows import Application, Version
+from cluster.machine.stored.cells.tables import HOME
 from cluster.services.access.proposing import propose
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.applications.canary_defaults import sync_canary_defaults

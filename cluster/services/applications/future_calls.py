@@ -13,9 +13,8 @@ from cluster.actors.applications.call_comparison import exact_form, has_same_par
 from cluster.actors.applications.fit_verdicts import Tasks
 from cluster.actors.node_parts import NodeParts
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.stored.jobs.rows import Callback, JobSpec
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.access.principals import PRINCIPAL
 from quorate.wire.applications import AffectedWorkView, PlannedCallView
 from quorate.wire.jobs import EndedJob

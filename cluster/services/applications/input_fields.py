@@ -8,10 +8,15 @@ from msgspec.structs import replace
 from cluster.actors.applications.outdated_graphs import origins_of
 from cluster.actors.applications.step_payloads import input_fields, named_arguments
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.applications.tables import Parameter, Version
-from cluster.machine.workflows.commands import REFS_WITHOUT_STEP, StepPlan, input_ref, parse_ref
-from cluster.machine.workflows.outline import input_names
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.reducers.workflows.outline import input_names
+from cluster.machine.stored.applications.rows import Parameter, Version
+from cluster.machine.stored.workflows.rows import (
+    REFS_WITHOUT_STEP,
+    StepPlan,
+    Workflow,
+    input_ref,
+    parse_ref,
+)
 from quorate.wire.contracts import Contract
 from quorate.wire.parsing.encoded_attributes import NAMED_ARGUMENTS, NO_PAYLOAD
 from quorate.wire.workflow_graphs import INPUT_NOTE, SOURCE_NOTE

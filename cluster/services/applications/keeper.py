@@ -18,19 +18,20 @@ from cluster.actors.applications.stranded_work import stranded_jobs
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.alerts.table import Alert, SetAlert
-from cluster.machine.applications.resource_type import CountAttempts
-from cluster.machine.applications.tables import WorkerVersions
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.commands import Command
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.commands import ChangeJob
-from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.schedules.commands import UpdateRuns
-from cluster.machine.schedules.following_runs import next_move
-from cluster.machine.workers.capability_labels import VALUE, VERSION_PREFIX
-from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.reducers.schedules.following_runs import next_move
+from cluster.machine.stored.alerts.commands import SetAlert
+from cluster.machine.stored.alerts.rows import Alert
+from cluster.machine.stored.applications.commands import CountAttempts
+from cluster.machine.stored.applications.tables import WorkerVersions
+from cluster.machine.stored.jobs.commands import ChangeJob
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import KeySet
+from cluster.machine.stored.schedules.commands import UpdateRuns
+from cluster.machine.stored.workers.capability_labels import VALUE, VERSION_PREFIX
 from cluster.raft_state import RaftState
 from quorate.wire.applications import VERSION_LABEL
 lazy from cluster.actors.applications.waiting_functions import WaitingFunctions

@@ -4,8 +4,9 @@ from collections.abc import Iterator, Mapping
 
 from msgspec import Raw, json
 
-from cluster.machine.limits.table import Limit, LimitField, LimitSubject, rate_text
 from cluster.machine.state import State
+from cluster.machine.stored.limits.rows import Limit, LimitField, LimitSubject
+from cluster.machine.stored.limits.tables.limits import rate_text
 from cluster.services.limits.declared_limits import completed_limits, operator_subject
 from quorate.wire import decoders
 from quorate.wire.applications import DeclaredTaskRequest, PlannedChangeView

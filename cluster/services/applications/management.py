@@ -12,10 +12,11 @@ from cluster.actors.applications.stored_work import jobs_by_lane
 from cluster.actors.applications.stranded_work import stranded_jobs
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.reducers import is_in_use, workers_of
-from cluster.machine.applications.resource_type import DeleteApplication, PinVersion
-from cluster.machine.applications.tables import Application, Version, WorkerVersions
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.deploys.versions import is_in_use, workers_of
+from cluster.machine.stored.applications.commands import DeleteApplication, PinVersion
+from cluster.machine.stored.applications.rows import Application, Version
+from cluster.machine.stored.applications.tables import WorkerVersions
 from cluster.services.access.named_rows import named_row, page_of_rows
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose

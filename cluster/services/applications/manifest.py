@@ -15,10 +15,10 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.tables import Outline, Parameter, StepCode, TaskCode, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.schedules.commands import Omissions
-from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.stored.applications.rows import Outline, Parameter, StepCode, TaskCode, Version
+from cluster.machine.stored.schedules.rows import Omissions
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.services.access.queue_scope import served_queues
 from cluster.services.access.tenant_name_prefixes import with_tenant

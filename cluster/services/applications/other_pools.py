@@ -6,7 +6,7 @@ from typing import NamedTuple
 from msgspec import UNSET
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.applications.tables import Outline, Version
+from cluster.machine.stored.applications.rows import Outline, Version
 from cluster.services.applications.manifest import Declared, read_declared
 from cluster.services.manifests.stored_manifests import stored_manifest
 from quorate.wire.schedules import ScheduleRequest

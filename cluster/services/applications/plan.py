@@ -17,17 +17,13 @@ from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.replaced_releases import other_running_versions
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.standing import current_versions, is_deployed
-from cluster.machine.applications.tables import (
-    Application,
-    Outline,
-    StepCode,
-    Version,
-    WorkerVersions,
-)
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.reducers.applications.standing import is_deployed
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Application, Outline, StepCode, Version
+from cluster.machine.stored.applications.standing import current_versions
+from cluster.machine.stored.applications.tables import WorkerVersions
 from cluster.policy.timing import Occurrence
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant

@@ -17,9 +17,9 @@ from cluster.actors.applications.fit_verdicts import Tasks
 from cluster.actors.applications.footprint import Footprint
 from cluster.actors.applications.graph_differences import describe_change
 from cluster.actors.applications.unnoticed_changes import may_go_unnoticed
-from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Application, Version
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.applications.caller_record import CallerRecord

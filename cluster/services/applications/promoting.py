@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.reducers import widened
-from cluster.machine.applications.resource_type import PromoteRelease
-from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.reducers.deploys.versions import widened
 from cluster.machine.state import State
+from cluster.machine.stored.applications.commands import PromoteRelease
+from cluster.machine.stored.applications.rows import Application, Version
 from cluster.services.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.applications import deploying

@@ -10,11 +10,13 @@ from typing import NamedTuple
 
 from cluster.actors.applications.live_versions import POOLS_MAX, active_workers
 from cluster.actors.node_parts import NodeParts
-from cluster.machine import cells
-from cluster.machine.applications.tables import Application, Version, WorkerVersions, application_of
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.reducers.cells import directory
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Application, Version, application_of
+from cluster.machine.stored.applications.tables import WorkerVersions
+from cluster.machine.stored.cells import tables as cells_tables
 from cluster.services.access.queue_scope import ANY
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.applications.definitions import (
@@ -80,7 +82,7 @@ def _only_tasks_of_cell(
     node: NodeParts, row: Application, versions: list[Version]
 ) -> set[str] | None:
     """Returns the sharded tasks if this cell runs no other work without a tenant, or else None."""
-    if cells.own_cell(node.raft.state) == cells.HOME or prefix_owner(row.name):
+    if directory.own_cell(node.raft.state) == cells_tables.HOME or prefix_owner(row.name):
         return None
     manifests = [stored_manifest(node, each) for each in versions[:POOLS_MAX]]
     if not (key := max(map(shard_key_of, manifests))):
@@ -148,9 +150,9 @@ def _unserved_queues(
             needed.setdefault(code.queue, set()).add(task)
     served = {queue for queues, _ in offers for queue in queues} | _queues_of_others(state, row)
     for queue, tasks in sorted(needed.items()):
-        if cells.owner_of(state, queue) not in (None, "", cells.own_cell(state)):
+        if directory.owner_of(state, queue) not in (None, "", directory.own_cell(state)):
             continue
-        if sharded is not None and cells.owner_of(state, queue) is None:
+        if sharded is not None and directory.owner_of(state, queue) is None:
             tasks.intersection_update(sharded)
             if not tasks:
                 continue

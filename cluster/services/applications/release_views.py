@@ -21,14 +21,14 @@ from cluster.actors.applications.stored_work import (
 from cluster.actors.applications.unfit_arguments import refusing_versions
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.reducers import workers_of
-from cluster.machine.applications.standing import current_versions, standing_of
-from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.reducers.deploys.versions import workers_of
+from cluster.machine.reducers.workflows.step_contracts import writers_of_inputs
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import Wants, meets_requirements, release_of
-from cluster.machine.workflows.step_contracts import writers_of_inputs
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.stored.applications.rows import Application, Version
+from cluster.machine.stored.applications.standing import current_versions, standing_of
+from cluster.machine.stored.jobs.requirements import Wants, meets_requirements, release_of
+from cluster.machine.stored.workflows.rows import Workflow
 from cluster.services.manifests.stored_manifests import readable_manifest
 from quorate.wire.applications import VERSION_LABEL, AppReleaseView
 

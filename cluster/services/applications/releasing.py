@@ -14,9 +14,9 @@ from cluster.actors.applications.footprint import ANY_QUEUE
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stored_work import Lane
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.applications.resource_type import AdmitCanary, RetireReleases
-from cluster.machine.applications.tables import Application, Version
 from cluster.machine.state import State
+from cluster.machine.stored.applications.commands import AdmitCanary, RetireReleases
+from cluster.machine.stored.applications.rows import Application, Version
 from cluster.services.access.proposing import propose
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.applications import deploying

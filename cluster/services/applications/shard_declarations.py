@@ -6,11 +6,13 @@ from operator import attrgetter
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.cells import HOME, own_cell
-from cluster.machine.limits.table import LimitSubject
-from cluster.machine.shards import ShardMap, shard_map
+from cluster.machine.reducers.cells.directory import own_cell
+from cluster.machine.reducers.shards.shard_map import shard_map
+from cluster.machine.stored.applications.rows import Application, Version
+from cluster.machine.stored.cells.tables import HOME
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.shards.rows import ShardMap
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.declared_task_defaults import DEFAULT_QUEUE, stored_variants
 from cluster.services.manifests.sharded_tasks import options_with_shards, sharded_tasks

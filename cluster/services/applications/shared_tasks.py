@@ -15,10 +15,10 @@ from collections.abc import Collection
 from itertools import product
 
 from cluster.actors.applications.live_versions import active_workers
-from cluster.machine.applications.standing import current_versions
-from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Application, Version
+from cluster.machine.stored.applications.standing import current_versions
 from cluster.services.access.key_namespaces import covers
 from cluster.services.access.queue_scope import ANY
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant

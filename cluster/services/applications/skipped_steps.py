@@ -12,12 +12,12 @@ from cluster.actors.applications.outdated_graphs import origins_of
 from cluster.actors.applications.stuck_steps import step_names
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.standing import is_deployed
-from cluster.machine.applications.tables import Version
-from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.following_runs import is_unstarted, may_take_graph
+from cluster.machine.reducers.applications.standing import is_deployed
+from cluster.machine.reducers.schedules.following_runs import is_unstarted, may_take_graph
 from cluster.machine.state import State
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.workflows.rows import Workflow
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.applications.unfit_after_promotion import IDS_SHOWN_MAX
 from cluster.services.applications.unstarted_runs import Graphs

@@ -15,17 +15,20 @@ from msgspec.structs import astuple, replace
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.command_encryption import queues_in
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine import cells
-from cluster.machine.applications.reducers import has_room_for, stamp_of
-from cluster.machine.applications.resource_type import Change, ReadRow, SwitchVersion
-from cluster.machine.applications.tables import Application, Owned, OwnedKind, Version
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.base.schedule_timing_types import TimingPlan
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.command_results import Rejected
-from cluster.machine.event_rules import DeleteRule, PutRule, event_rule_table
-from cluster.machine.schedules.commands import PauseSchedule, PutSchedule, ResumeSchedule
+from cluster.machine.reducers.cells import directory
+from cluster.machine.reducers.deploys.versions import has_room_for, stamp_of
+from cluster.machine.reducers.hooks.views import event_rule_table
+from cluster.machine.reducers.templates.versions import templates
 from cluster.machine.state import State
-from cluster.machine.templates import StoreTemplate, templates
+from cluster.machine.stored.applications.commands import Change, ReadRow, SwitchVersion
+from cluster.machine.stored.applications.rows import Application, Owned, OwnedKind, Version
+from cluster.machine.stored.cells import tables as cells_tables
+from cluster.machine.stored.hooks.commands import DeleteRule, PutRule
+from cluster.machine.stored.schedules.commands import PauseSchedule, PutSchedule, ResumeSchedule
+from cluster.machine.stored.templates.commands import StoreTemplate
 from cluster.machine.views import ScheduleView
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import ANY, require_queue_access
@@ -89,7 +92,7 @@ WorkOf = Callable[[str], Iterable[tuple[str, str]]]
 
 def runs_in_this_cell(state: State, queue: str) -> bool:
     """A shared application has workers in every cell, and each schedule must run in only one."""
-    return (cells.owner_of(state, queue) or cells.HOME) == cells.own_cell(state)
+    return (directory.owner_of(state, queue) or cells_tables.HOME) == directory.own_cell(state)
 
 
 class Switch:
@@ -346,7 +349,7 @@ class Switch:
 
     async def _is_for_another_cell(self, request: ScheduleRequest) -> bool:
         state = self._node.raft.state
-        if cells.identity(state) is None or prefix_owner(self._row.name):
+        if directory.identity(state) is None or prefix_owner(self._row.name):
             return False
         spec, _, _ = await create_and_update.work_of(self._node, request, None)
         return not runs_in_this_cell(state, spec.queue)

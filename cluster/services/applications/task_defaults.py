@@ -14,16 +14,13 @@ from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.reducers import is_in_use, is_switched_to, stamp_of
-from cluster.machine.applications.resource_type import Change, ReadRow
-from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.task_declarations import (
-    DEFINITION_BYTES_MAX,
-    DeleteDeclaration,
-    PutDeclaration,
-    row_name,
-)
+from cluster.machine.reducers.deploys.versions import is_in_use, is_switched_to, stamp_of
+from cluster.machine.stored.applications.commands import Change, ReadRow
+from cluster.machine.stored.applications.rows import Application, Version
+from cluster.machine.stored.tasks.commands import DeleteDeclaration, PutDeclaration
+from cluster.machine.stored.tasks.rows import DEFINITION_BYTES_MAX
+from cluster.machine.stored.tasks.tables import row_name
 from cluster.services.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.services.access.queue_scope import ANY
 from cluster.services.applications.manifest import acting_for, problems_of

@@ -22,14 +22,15 @@ from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stored_work import Kind, Lane, Work, stored_work
 from cluster.actors.applications.stranded_work import STOPPED, UNFIT
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.applications.tables import Application, Version, WorkerVersions
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.schedules.following_runs import has_progress
-from cluster.machine.schedules.run_outcome_tracking import overlapping_runs
+from cluster.machine.reducers.schedules.following_runs import has_progress
+from cluster.machine.reducers.schedules.run_outcome_tracking import overlapping_runs
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import release_of
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.stored.applications.rows import Application, Version
+from cluster.machine.stored.applications.tables import WorkerVersions
+from cluster.machine.stored.jobs.requirements import release_of
+from cluster.machine.stored.workflows.rows import Workflow
 from cluster.services.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from quorate.wire.applications import FindingView

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.applications.tables import Owned, OwnedKind, Version
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.event_rules import event_rule_table
+from cluster.machine.reducers.hooks.views import event_rule_table
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Owned, OwnedKind, Version
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import ANY
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant

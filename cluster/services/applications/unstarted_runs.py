@@ -21,16 +21,14 @@ from cluster.actors.applications.stuck_steps import has_fitting_worker
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.standing import is_deployed
-from cluster.machine.applications.tables import Version
 from cluster.machine.commands import Command
-from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX, JobKey, KeySet
-from cluster.machine.jobs.links.commands import Callback, Needs
-from cluster.machine.schedules.following_runs import is_unstarted
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workers.job_requirements import release_of
-from cluster.machine.workflows.commands import StepPlan, TakeCurrentGraph
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.reducers.applications.standing import is_deployed
+from cluster.machine.reducers.schedules.following_runs import is_unstarted
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.jobs.requirements import release_of
+from cluster.machine.stored.jobs.rows import KEYS_MAX, Callback, JobKey, JobSpec, KeySet, Needs
+from cluster.machine.stored.workflows.commands import TakeCurrentGraph
+from cluster.machine.stored.workflows.rows import StepPlan, Workflow
 from cluster.services.applications.current_graph import (
     takes_input,
     with_input,

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.tables import Application, Version
+from cluster.machine.stored.applications.rows import Application, Version
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.applications.deploy_differences import deploy_differences
 from cluster.services.applications.shared_tasks import sharing_findings

@@ -17,7 +17,7 @@ from cluster.actors.errors import (
 )
 from cluster.actors.payloads.tenant_key_cache import TenantsMixed
 from cluster.history import HistoryError
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.utils.scratch_files import ScratchError
 from quorate.wire.repairs import RepairPreview

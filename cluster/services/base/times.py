@@ -5,7 +5,7 @@ from datetime import date, datetime
 from functools import lru_cache
 from typing import cast
 
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 
 EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
 DAY_S = 86_400

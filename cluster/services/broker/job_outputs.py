@@ -9,7 +9,7 @@ from contextlib import suppress
 from msgspec import DecodeError, Raw
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.broker_records import records_of
+from cluster.machine.reducers.broker.records import records_of
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.role_permissions import READ_QUEUE_PAYLOADS

@@ -7,8 +7,10 @@ from itertools import chain
 from msgspec import Raw
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.broker_records import BrokerRecord, DeleteRecords, PutRecord, records_of
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.broker.records import records_of
+from cluster.machine.stored.broker.commands import DeleteRecords, PutRecord
+from cluster.machine.stored.broker.rows import BrokerRecord
 from cluster.services.base.errors import problem_from_rejection
 from cluster.services.broker import common
 from cluster.services.broker.broadcasts import buffer_of

@@ -21,9 +21,9 @@ from msgspec.structs import replace
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.broker_records import records_of
 from cluster.machine.commands import CancelJobs, JobGroup
-from cluster.machine.jobs.description_and_metadata import Search, decode_notes
+from cluster.machine.reducers.broker.records import records_of
+from cluster.machine.stored.jobs.tables.notes import Search, decode_notes
 from cluster.machine.views import JobFilter, JobView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.tenant_name_prefixes import with_tenant

@@ -8,9 +8,9 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from cluster.machine.applications.tables import Version
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.workflows.output_conditions import STORED_KEY
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.workflows.output_conditions import STORED_KEY
 from quorate.wire.broker import MessagePayload
 from quorate.wire.contracts import Contract
 

@@ -18,13 +18,13 @@ from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.commands import CancelJobs
-from cluster.machine.durable.cleanup_on_cancel import (
+from cluster.machine.reducers.durable.cleanup_on_cancel import (
     cancel_awaits_report,
     is_cleaning_up,
     would_clean_up,
 )
-from cluster.machine.jobs import lifecycle
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.queues.rows import NOTIFICATION_LANE
 from cluster.machine.views import JobFilter
 from cluster.services.access.queue_scope import restrict_to_visible
 from cluster.services.base.errors import (

@@ -9,8 +9,8 @@ Clones that a filter selects keep a start time and an expiry that are still ahea
 from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.jobs.lifecycle import BLOCKED_DUE_MS
-from cluster.machine.jobs.storage.submit_commands import JobGroup
+from cluster.machine.stored.jobs.lifecycle import BLOCKED_DUE_MS
+from cluster.machine.stored.jobs.rows import JobGroup
 from cluster.machine.views import JobFilter, JobView
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.jobs.description_and_metadata import build_notes_search, extras_of_clone

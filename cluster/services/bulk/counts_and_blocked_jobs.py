@@ -11,9 +11,10 @@ from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.jobs import lifecycle
+from cluster.machine.reducers.workers.requirement_checker import RequirementChecker
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.requirements import Wants
 from cluster.machine.views import JobFilter
-from cluster.machine.workers.job_requirements import RequirementChecker, Wants
 from cluster.policy.dispatch import GateInputs, blocking_gates
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import require_queue_filter, restrict_to_visible

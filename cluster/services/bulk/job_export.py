@@ -11,7 +11,7 @@ from cluster.actors.history.cluster_reads import WAS_COMPLETED
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_envelopes import has_lost_text
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.jobs.key_and_date_filter import KeysAndDates
+from cluster.machine.reducers.jobs.key_and_date_filter import KeysAndDates
 from cluster.machine.views import JobFilter, JobView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.access import views as access_views
+from cluster.machine.reducers.cells import directory as access_views
 from cluster.machine.views import Failure, JobFilter
 from cluster.services.access.decryption import decrypted_text
 from cluster.services.access.payload_redaction import may_see_errors

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.commands import PurgeDead
-from cluster.machine.durable.steps_kept_on_retry import calls_without_seeds
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters import renews_all_keys
+from cluster.machine.reducers.dead_letters.retry_and_purge import renews_all_keys
+from cluster.machine.reducers.journals.steps_kept_on_retry import calls_without_seeds
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.views import JobFilter
 from cluster.services.access.payload_redaction import require_readable_payloads
 from cluster.services.access.principals import PRINCIPAL

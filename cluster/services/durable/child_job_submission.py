@@ -14,24 +14,19 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.machine import views
+from cluster.machine.base.command_results import PerJobCodes, Rejected
 from cluster.machine.base.feature_levels import LEVEL_19
-from cluster.machine.command_results import PerJobCodes, Rejected
-from cluster.machine.durable.step_journal import (
-    ENDED,
-    JOB_UNSUCCESSFUL,
-    AdvanceFunctions,
-    Call,
-    Record,
-    Wait,
-)
-from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.description_and_metadata import decode_notes
-from cluster.machine.jobs.ending.outcome_json_for_dependents import (
+from cluster.machine.reducers.gates import wait_reasons
+from cluster.machine.reducers.jobs.ending.outcome_json_for_dependents import (
     JobEnd,
     encode_outcome,
     output_as_json,
 )
-from cluster.machine.jobs.lock_cycles import ancestor_lock_of_call
+from cluster.machine.reducers.locks.cycles import ancestor_lock_of_call
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Call
+from cluster.machine.stored.durable.rows import ENDED, JOB_UNSUCCESSFUL, Record, Wait
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.tables.notes import decode_notes
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL, within_tenant
 from cluster.services.access.proposing import propose

@@ -12,9 +12,11 @@ from msgspec.structs import replace
 from cluster.actors.dispatch.past_failures import avoided_workers
 from cluster.actors.node_parts import NodeParts
 from cluster.machine.base.feature_levels import LEVEL_19
-from cluster.machine.durable.step_journal import FailedTries, Leave
-from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.storage.rows import Job
+from cluster.machine.reducers.gates import wait_reasons
+from cluster.machine.stored.durable.commands import Leave
+from cluster.machine.stored.durable.rows import FailedTries
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.storage.rows import Job
 from cluster.services.base.errors import ProblemError
 from cluster.services.durable.step_outages import outage_error, waits_for_breaker
 from cluster.services.jobs.lookup_and_listing import parse_worker_id

@@ -18,15 +18,12 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.alerts.channels import channels
-from cluster.machine.command_results import Rejected
-from cluster.machine.durable.questions import (
-    ANSWERED,
-    BY_CHARACTERS_MAX,
-    AnswerQuestion,
-    Question,
-    questions,
-)
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.alerts.channels import channels
+from cluster.machine.reducers.durable.views import questions
+from cluster.machine.stored.durable.commands import AnswerQuestion
+from cluster.machine.stored.durable.rows import BY_CHARACTERS_MAX, Question
+from cluster.machine.stored.durable.tables.questions import ANSWERED
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant

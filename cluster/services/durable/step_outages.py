@@ -10,15 +10,17 @@ from msgspec import UNSET, DecodeError, Struct, UnsetType, json
 from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up
-from cluster.machine.durable.step_journal import FREE_TRY_MARK, TRIED, Close, JournalOperation, Save
-from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.ending.failed_attempts import ATTEMPTS_KEPT_MAX
-from cluster.machine.jobs.storage.rows import Job
-from cluster.machine.limits import adaptive_concurrency as adaptive
-from cluster.machine.limits import circuit_breakers as breakers
-from cluster.machine.limits.lowered_limits import LowerLimits
+from cluster.machine.reducers.attempts.failed_attempts import ATTEMPTS_KEPT_MAX
+from cluster.machine.reducers.durable.cleanup_on_cancel import is_cleaning_up
+from cluster.machine.reducers.gates import wait_reasons
+from cluster.machine.reducers.limits import adaptive_concurrency as adaptive
+from cluster.machine.reducers.limits import circuit_breakers as breakers
 from cluster.machine.state import State
+from cluster.machine.stored.durable.commands import Close, JournalOperation, Save
+from cluster.machine.stored.durable.rows import FREE_TRY_MARK, TRIED
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.storage.rows import Job
+from cluster.machine.stored.limits.commands import LowerLimits
 from cluster.policy.outage_error_detection import is_outage_error
 from cluster.services.access.proposing import propose
 from quorate.wire import decoders

@@ -6,13 +6,14 @@ from operator import itemgetter
 
 from cluster.actors.dispatch.queues.token_waits import SECOND_NS, StepId
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.command_results import PerJobCodes, Rejected
-from cluster.machine.durable.step_journal import AdvanceFunctions
-from cluster.machine.durable.step_tokens import step_rates, token_due_ns
-from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck
-from cluster.machine.jobs.storage.rows import Job
-from cluster.machine.limits.table import MS_NS
+from cluster.machine.base.command_results import PerJobCodes, Rejected
+from cluster.machine.reducers.durable.step_tokens import step_rates, token_due_ns
+from cluster.machine.reducers.gates import wait_reasons
+from cluster.machine.reducers.limits.assignment_checks import LimitCheck
+from cluster.machine.stored.durable.commands import AdvanceFunctions
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.storage.rows import Job
+from cluster.machine.stored.limits.rows import MS_NS
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.base.job_ids import parse_job_id

@@ -14,38 +14,37 @@ from msgspec.structs import replace
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads import encryption_envelopes
 from cluster.actors.proposals.quota_reservations import QuotaDemand
+from cluster.machine.base.command_results import PerJobCodes, Rejected
 from cluster.machine.base.feature_levels import LEVEL_19
-from cluster.machine.command_results import PerJobCodes, Rejected
-from cluster.machine.durable import step_journal as records
-from cluster.machine.durable.outlasting_jobs import must_suspend
-from cluster.machine.durable.step_journal import (
-    SELF_SAVED_KINDS,
-    AdvanceFunctions,
-    Await,
-    Close,
-    Function,
-    JournalOperation,
-    Leave,
-    Record,
-    Renew,
-    Repair,
-    Save,
-    Wait,
-)
-from cluster.machine.durable.step_tokens import step_rates
-from cluster.machine.durable.steps_kept_on_retry import (
+from cluster.machine.reducers.durable.outlasting_jobs import must_suspend
+from cluster.machine.reducers.durable.step_tokens import step_rates
+from cluster.machine.reducers.gates import wait_reasons
+from cluster.machine.reducers.jobs.create_cancel_expire import logical_time_of
+from cluster.machine.reducers.journals.steps_kept_on_retry import (
     is_completed_undo,
     is_key_use,
     is_lasting,
     records_before_compensation,
     records_before_unknown_outcome,
 )
-from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.create_cancel_expire import logical_time_of
-from cluster.machine.jobs.lock_cycles import is_called_under_lock
-from cluster.machine.mailboxes.delivery import is_receive
-from cluster.machine.mailboxes.table import TOPIC_PREFIX
-from cluster.machine.shared_value_types import Attempt, RetrySpec
+from cluster.machine.reducers.locks.cycles import is_called_under_lock
+from cluster.machine.reducers.mailboxes.delivery import is_receive
+from cluster.machine.stored.durable import rows as records
+from cluster.machine.stored.durable.commands import (
+    AdvanceFunctions,
+    Await,
+    Call,
+    Close,
+    Declare,
+    JournalOperation,
+    Leave,
+    Renew,
+    Save,
+)
+from cluster.machine.stored.durable.rows import SELF_SAVED_KINDS, Function, Record, Repair, Wait
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import Attempt, RetrySpec
+from cluster.machine.stored.mailboxes.tables import TOPIC_PREFIX
 from cluster.machine.views import JobView
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
@@ -323,7 +322,7 @@ async def _propose_moves(
         return []
     command = AdvanceFunctions(worker_id, [*moves])
     child_groups = [
-        move.groups[0] for move in moves if isinstance(move, records.Call) and move.keys is None
+        move.groups[0] for move in moves if isinstance(move, Call) and move.keys is None
     ]
     if not child_groups:
         outcome: PerJobCodes = await propose(node, command)
@@ -379,14 +378,14 @@ def _require_valid_fields(node: NodeParts, request: wire.Move, *, with_classes: 
         require_valid_types(request.types, "/types", with_classes=with_classes)
 
 
-def _declaration(move_id: MoveId, move: BeginMove) -> records.Declare:
+def _declaration(move_id: MoveId, move: BeginMove) -> Declare:
     try:
         start = decoders.decode(
             b"{}" if move.value is UNSET else move.value, type=wire.FunctionStart
         )
     except (DecodeError, UnicodeError) as error:
         raise ProblemError("validation", f"the value of `begin` is invalid: {error}") from None
-    return records.Declare(*move_id, start.clean_up, start.release)
+    return Declare(*move_id, start.clean_up, start.release)
 
 
 def _operation_of(

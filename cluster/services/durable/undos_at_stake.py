@@ -4,9 +4,9 @@ A worker asks before it lets an unexpected exception fail a durable function.
 """
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.durable.child_call_table import CALLS
-from cluster.machine.durable.step_journal import COMPLETED, ENDING_MARK
-from cluster.machine.workflows.table import WORKFLOWS
+from cluster.machine.stored.durable.rows import COMPLETED, ENDING_MARK
+from cluster.machine.stored.durable.tables.child_calls import CALLS
+from cluster.machine.stored.workflows.tables.workflows import WORKFLOWS
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.jobs.step_journal_queries import decode_step_name
 from quorate.wire.durable_values import HAS_UNDO

@@ -5,16 +5,16 @@ from collections.abc import Sequence
 
 from msgspec import UNSET
 
-from cluster.machine.durable.step_journal import (
+from cluster.machine.stored.durable.commands import (
     Await,
     CloseMailbox,
     GiveBack,
     JournalOperation,
     Publish,
     Reply,
-    Wait,
 )
-from cluster.machine.mailboxes.table import TOPIC_PREFIX
+from cluster.machine.stored.durable.rows import Wait
+from cluster.machine.stored.mailboxes.tables import TOPIC_PREFIX
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.times import to_ms
 from quorate.wire.mailboxes import NAME_PATTERN, NAME_RULE, VALUE_BYTES_MAX

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Mapping
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.erasures.obstacles import is_unfinished, waiting_work
+from cluster.machine.reducers.erasures.obstacles import is_unfinished, waiting_work
 from cluster.machine.state import State
 from cluster.machine.views import JobView
 from cluster.services.erasures import job_search

@@ -12,12 +12,13 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine import cells
-from cluster.machine.access.views import is_tenant
-from cluster.machine.broker_records import records_of
-from cluster.machine.erasures.resource_type import EraseWork, RequestScrub
-from cluster.machine.erasures.table import Erasure, erasures
-from cluster.machine.jobs import lifecycle
+from cluster.machine.reducers.broker.records import records_of
+from cluster.machine.reducers.cells import directory
+from cluster.machine.reducers.erasures.views import erasures
+from cluster.machine.reducers.tenants.views import is_tenant
+from cluster.machine.stored.erasures.commands import EraseWork, RequestScrub
+from cluster.machine.stored.erasures.rows import Erasure
+from cluster.machine.stored.jobs import lifecycle
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.base.errors import ProblemError
@@ -178,7 +179,7 @@ def _omitted_cells(node: NodeParts) -> list[NotErased]:
     if PRINCIPAL.get().tenant or PRINCIPAL.get().is_pinned:
         return []
     state = node.raft.state
-    others = {row.name for row in cells.cells(state).active()} - {cells.own_cell(state)}
+    others = {row.name for row in directory.cells(state).active()} - {directory.own_cell(state)}
     detail = "a request covers one cell; pass `--cell all`, or append `@NAME` to the API key"
     return [NotErased(name, "cell", "not_searched", detail) for name in sorted(others)]
 

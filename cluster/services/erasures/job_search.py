@@ -15,10 +15,10 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.history.record_types import HistoryQuery, exceeds
 from cluster.machine import views
-from cluster.machine.durable.questions import Question
-from cluster.machine.jobs.description_and_metadata import Search
-from cluster.machine.jobs.key_and_date_filter import KeysAndDates, Origins
-from cluster.machine.undo.log import LIST_ONLY_KINDS
+from cluster.machine.reducers.jobs.key_and_date_filter import KeysAndDates, Origins
+from cluster.machine.stored.durable.rows import Question
+from cluster.machine.stored.jobs.tables.notes import Search
+from cluster.machine.stored.undo.tables import LIST_ONLY_KINDS
 from cluster.machine.views import JobFilter, JobView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL

@@ -6,8 +6,8 @@ from itertools import islice
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.referenced_file_scan import StateScanError, used_files
-from cluster.machine.erasures.resource_type import NoteCleanedStore, SettleErasedFiles
-from cluster.machine.erasures.table import erasures
+from cluster.machine.reducers.erasures.views import erasures
+from cluster.machine.stored.erasures.commands import NoteCleanedStore, SettleErasedFiles
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose

@@ -17,7 +17,7 @@ from contextlib import suppress
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.history.record_types import HistoryQuery
-from cluster.machine.jobs.description_and_metadata import Search, decode_notes
+from cluster.machine.stored.jobs.tables.notes import Search, decode_notes
 from cluster.machine.views import JobFilter, JobView
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant

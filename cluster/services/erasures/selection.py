@@ -21,14 +21,14 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.history.record_types import HistoryQuery
 from cluster.history.step_journals import OmittedValue
-from cluster.machine.durable.call_origins import JOB_ID
-from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL
-from cluster.machine.erasures.table import erasures
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.description_and_metadata import Notes, Search, decode_notes
+from cluster.machine.reducers.durable.call_origins import JOB_ID
+from cluster.machine.reducers.erasures.views import erasures
+from cluster.machine.reducers.workflows.unique_keys import stored_key
+from cluster.machine.stored.durable.rows import ENDED, JOB_UNSUCCESSFUL
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.tables.notes import Notes, Search, decode_notes
+from cluster.machine.stored.workflows.rows import Workflow
 from cluster.machine.views import JobFilter, JobView
-from cluster.machine.workflows.table import Workflow
-from cluster.machine.workflows.unique_keys import stored_key
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.errors import ProblemError

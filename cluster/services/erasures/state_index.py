@@ -12,11 +12,12 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.history.record_types import HistoryQuery
 from cluster.machine import views
-from cluster.machine.durable.questions import Question, questions
-from cluster.machine.jobs.description_and_metadata import Search, decode_notes
-from cluster.machine.jobs.key_and_date_filter import leading_id
+from cluster.machine.reducers.durable.views import questions
+from cluster.machine.reducers.jobs.key_and_date_filter import leading_id
+from cluster.machine.stored.durable.rows import Question
+from cluster.machine.stored.jobs.tables.notes import Search, decode_notes
+from cluster.machine.stored.workflows.rows import Workflow
 from cluster.machine.views import JobFilter, JobView
-from cluster.machine.workflows.table import Workflow
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.erasures import job_search
 from cluster.services.jobs.submitting_job import key_parent, notes_of_steps

@@ -16,12 +16,13 @@ from msgspec.structs import replace
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.command_encryption import queues_in
 from cluster.actors.payloads.tenant_key_cache import tenant_of
-from cluster.machine.access import views as access_views
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.cells import HOME
-from cluster.machine.event_rules import DeleteRule, PutRule, Rule, event_rule_table
-from cluster.machine.published_event_table import Event
-from cluster.machine.workflows.output_conditions import Condition, unmet_conditions
+from cluster.machine.reducers.cells import directory as access_views
+from cluster.machine.reducers.hooks.views import event_rule_table
+from cluster.machine.stored.cells.tables import HOME
+from cluster.machine.stored.hooks.commands import DeleteRule, PutRule
+from cluster.machine.stored.hooks.rows import Event, Rule
+from cluster.machine.stored.workflows.output_conditions import Condition, unmet_conditions
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.named_rows import named_row, page_of_rows
 from cluster.services.access.principals import PRINCIPAL

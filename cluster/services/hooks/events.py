@@ -7,14 +7,21 @@ job that it starts.
 from collections.abc import Callable, Iterable
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine import published_event_table, views
+from cluster.machine import views
+from cluster.machine.base.command_results import (
+    EventAlreadyDelivered,
+    EventDelivered,
+    Rejected,
+    Result,
+)
 from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.tenant_row_quotas import table_full_message
-from cluster.machine.command_results import EventAlreadyDelivered, EventDelivered, Rejected, Result
-from cluster.machine.durable import event_retention as retention
-from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
-from cluster.machine.published_event_table import Event, MakeRoomForEvent, PublishEvent, SendEvent
-from cluster.machine.workflows.event_delivery import has_room, stored_result
+from cluster.machine.reducers.durable import event_retention as retention
+from cluster.machine.reducers.workflows.event_delivery import has_room, stored_result
+from cluster.machine.stored.durable.tables.event_backlogs import Backlogs
+from cluster.machine.stored.hooks import tables as hooks_tables
+from cluster.machine.stored.hooks.commands import MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.stored.hooks.rows import Event
 from cluster.services.access.finished_jobs import queue_of_finished
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant
@@ -151,15 +158,15 @@ def _refusal(node: NodeParts, rejected: Rejected, name: str) -> ProblemError:
     if rejected is Rejected.FULL and not state.tables.events.has_room_for_name(state, name):
         text = table_full_message(
             "event names",
-            published_event_table.EVENTS_MAX,
-            published_event_table.EVENTS_SHARE,
+            hooks_tables.EVENTS_MAX,
+            hooks_tables.EVENTS_SHARE,
             SHORTER_TTL_ADVICE,
         )
     elif rejected is Rejected.FULL:
         text = table_full_message(
             "bytes of events",
-            published_event_table.BYTES_MAX,
-            published_event_table.BYTES_SHARE,
+            hooks_tables.BYTES_MAX,
+            hooks_tables.BYTES_SHARE,
             SHORTER_TTL_ADVICE,
         )
     elif rejected is Rejected.BACKLOGS_FULL:

@@ -11,12 +11,11 @@ from msgspec import UNSET, Raw, Struct
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.command_encryption import decrypted_row
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
+from cluster.machine.base.command_results import Submitted
 from cluster.machine.base.feature_levels import LEVEL_19
-from cluster.machine.command_results import Submitted
 from cluster.machine.commands import ON_CONFLICT_REJECT, JobGroup
-from cluster.machine.event_rules import Rule
-from cluster.machine.incoming_webhooks import Hook
-from cluster.machine.workflows.output_conditions import value_at
+from cluster.machine.stored.hooks.rows import Hook, Rule
+from cluster.machine.stored.workflows.output_conditions import value_at
 from cluster.services.access.principals import Principal, prefix_for_tenant
 from cluster.services.access.resource_owners import with_short_names
 from cluster.services.access.role_permissions import ROLES

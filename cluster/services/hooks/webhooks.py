@@ -10,16 +10,12 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_at_rest import Encryption
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.machine import views
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.commands import RetryJobs
-from cluster.machine.incoming_webhooks import (
-    SECRET_CHARACTERS_MAX,
-    DeleteHook,
-    Hook,
-    PutHook,
-    hooks,
-)
-from cluster.machine.jobs import lifecycle
+from cluster.machine.reducers.hooks.views import hooks
+from cluster.machine.stored.hooks.commands import DeleteHook, PutHook
+from cluster.machine.stored.hooks.rows import SECRET_CHARACTERS_MAX, Hook
+from cluster.machine.stored.jobs import lifecycle
 from cluster.services.access.named_rows import named_row, page_of_rows
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose

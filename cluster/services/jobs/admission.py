@@ -14,8 +14,8 @@ from cluster.actors.storage.room_gate import IS_FROM_JOB, NEW_JOBS
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.commands import JobGroup, MixedGroup
-from cluster.machine.shared_value_types import PRIORITY_MIN
-from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.stored.jobs.rows import PRIORITY_MIN
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import queue_access_error
 from cluster.services.access.quota_enforcement import jobs_quota

@@ -13,10 +13,10 @@ from cluster.actors.applications.call_comparison import exact_form
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
-from cluster.machine.applications.assigned_contracts import lane_owner
-from cluster.machine.applications.tables import Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.applications.assigned_contracts import lane_owner
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.decoding import escape_pointer_segment

@@ -5,9 +5,10 @@ from collections.abc import Mapping, Sequence
 from typing import cast
 
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.durable.step_journal import AdvanceFunctions
-from cluster.machine.jobs.description_and_metadata import NoteJobs
-from cluster.machine.jobs.keys.limit_key_table import KeyColumns, KeyCommand, KeyJobs, KeySet
+from cluster.machine.stored.durable.commands import AdvanceFunctions
+from cluster.machine.stored.jobs.commands import KeyColumns, KeyJobs, NoteJobs
+from cluster.machine.stored.jobs.rows import KeySet
+from cluster.machine.stored.jobs.tables.limit_keys import KeyCommand
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.jobs.description_and_metadata import KeysAndNotes
 from cluster.services.jobs.keys_and_worker_requirements import job_keys_of, transpose_keys

@@ -1,15 +1,9 @@
 """Finds the end of the step with which a reader's stream ends (`until`)."""
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.durable.step_journal import (
-    ENDED,
-    FAILED,
-    JOB_UNSUCCESSFUL,
-    Function,
-    Record,
-)
-from cluster.machine.durable.steps_kept_on_retry import is_completed_undo
-from cluster.machine.jobs import lifecycle
+from cluster.machine.reducers.journals.steps_kept_on_retry import is_completed_undo
+from cluster.machine.stored.durable.rows import ENDED, FAILED, JOB_UNSUCCESSFUL, Function, Record
+from cluster.machine.stored.jobs import lifecycle
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.jobs.lookup_and_listing import find_job
 from cluster.services.jobs.step_journal_queries import (

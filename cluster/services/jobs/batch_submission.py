@@ -12,11 +12,11 @@ from msgspec import Struct
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
+from cluster.machine.base.command_results import Submitted
 from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.machine.stored.jobs.rows import KeySet
 from cluster.machine.views import JobFilter
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose

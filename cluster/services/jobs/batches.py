@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.commands import JobGroup
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.attach_keys_and_metadata import KeysOrNotes

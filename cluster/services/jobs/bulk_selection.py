@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.services.access.queue_scope import hide_invisible_ids
 from cluster.services.base.errors import (
     ProblemError,

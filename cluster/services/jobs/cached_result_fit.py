@@ -3,11 +3,12 @@
 from cluster.actors.applications.call_comparison import in_common_form, is_narrower
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.applications.assigned_contracts import lane_owner
-from cluster.machine.applications.standing import Standing, current_versions, standing_of
-from cluster.machine.applications.tables import Version, WorkerVersions
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.applications.assigned_contracts import lane_owner
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.applications.standing import Standing, current_versions, standing_of
+from cluster.machine.stored.applications.tables import WorkerVersions
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.services.base.errors import ProblemError
 from cluster.services.manifests.stored_manifests import stored_manifest
 from quorate.wire.applications import VERSION_LABEL, DeclaredTaskRequest

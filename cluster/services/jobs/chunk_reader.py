@@ -9,7 +9,7 @@ from cluster.actors.workers.stream_chunks import (
     ChunkPosition,
     EventFormat,
 )
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.views import JobView
 
 

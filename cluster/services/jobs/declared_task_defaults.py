@@ -28,11 +28,13 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs.keys.argument_keys import ArgumentKey, argument_keys
-from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX, marked_costs
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.task_declarations import Declaration, declarations, row_name
-from cluster.machine.workers.remembered_pools import is_or_was_served
+from cluster.machine.reducers.limits.argument_keys import ArgumentKey, argument_keys
+from cluster.machine.reducers.tasks.views import declarations
+from cluster.machine.reducers.workers.remembered_pools import is_or_was_served
+from cluster.machine.stored.jobs.rows import KEYS_MAX, JobSpec
+from cluster.machine.stored.jobs.tables.limit_keys import marked_costs
+from cluster.machine.stored.tasks.rows import Declaration
+from cluster.machine.stored.tasks.tables import row_name
 from cluster.services.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.services.access.queue_scope import ANY
 from cluster.services.base.errors import ProblemError

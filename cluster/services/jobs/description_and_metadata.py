@@ -12,13 +12,8 @@ from typing import Any
 from msgspec import Struct
 
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs.description_and_metadata import (
-    Notes,
-    Search,
-    note_texts,
-    split_search_words,
-)
-from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.machine.stored.jobs.rows import KeySet
+from cluster.machine.stored.jobs.tables.notes import Notes, Search, note_texts, split_search_words
 from cluster.machine.views import JobView
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.name_validation import validation_error

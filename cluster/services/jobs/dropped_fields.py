@@ -13,10 +13,10 @@ from msgspec import UNSET, json
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
-from cluster.machine.applications.assigned_contracts import lane_owner
-from cluster.machine.applications.tables import Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.applications.assigned_contracts import lane_owner
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.services.base.errors import ProblemError
 from cluster.services.manifests.stored_manifests import stored_manifest
 from quorate.wire import decoders

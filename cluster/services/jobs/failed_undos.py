@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from itertools import batched
 from typing import NamedTuple
 
-from cluster.machine.durable.loose_ends import UNDOING, LooseEnd
-from cluster.machine.durable.steps_kept_on_retry import has_unfinished_undo
+from cluster.machine.reducers.journals.steps_kept_on_retry import has_unfinished_undo
 from cluster.machine.state import State
+from cluster.machine.stored.durable.tables.loose_ends import UNDOING, LooseEnd
 
 IDS_PER_YIELD = 1_000
 

@@ -6,12 +6,17 @@ from collections.abc import Iterable
 from cluster.actors.history.cluster_reads import HistoryRead, read_history
 from cluster.actors.node_parts import NodeParts
 from cluster.history.record_types import HistoryQuery
-from cluster.machine.jobs.lifecycle import COMPLETED
+from cluster.machine.reducers.workflows.step_readiness import ITEMS_MAX, why_outputs_are_lost
+from cluster.machine.stored.jobs.lifecycle import COMPLETED
+from cluster.machine.stored.workflows.job_tags import STEP_TAG, results_tag
+from cluster.machine.stored.workflows.rows import RUNNING, Workflow
+from cluster.machine.stored.workflows.tables.item_results import (
+    BLOCK_ITEMS,
+    ItemResult,
+    ResultPage,
+    read_block,
+)
 from cluster.machine.views import JobFilter, JobView
-from cluster.machine.workflows.item_results import BLOCK_ITEMS, ItemResult, ResultPage, read_block
-from cluster.machine.workflows.job_tags import STEP_TAG, results_tag
-from cluster.machine.workflows.step_readiness import ITEMS_MAX, why_outputs_are_lost
-from cluster.machine.workflows.table import RUNNING, Workflow
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base import pagination
 from cluster.services.base.errors import ProblemError

@@ -11,11 +11,12 @@ from msgspec.structs import astuple, replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.command_results import Rejected, Result
+from cluster.machine.base.command_results import Rejected, Result
 from cluster.machine.commands import JobGroup, SubmitLinked
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.outcome_json_for_dependents import cause_text
-from cluster.machine.jobs.links.commands import DatedGroup, Dependency, LinkedGroup, SubmitDated
+from cluster.machine.reducers.jobs.ending.outcome_json_for_dependents import cause_text
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import DatedGroup, SubmitDated
+from cluster.machine.stored.jobs.rows import Dependency, LinkedGroup
 from cluster.services.base.errors import PointedError, ProblemError
 from cluster.services.jobs.attach_keys_and_metadata import AttachCommands
 from cluster.services.jobs.lookup_and_listing import find_job_on_any_node

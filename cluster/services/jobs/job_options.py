@@ -15,10 +15,16 @@ from msgspec import UNSET, Raw, Struct, UnsetType
 from msgspec.structs import asdict
 
 from cluster.machine.base.feature_levels import LEVEL_19
-from cluster.machine.jobs.description_and_metadata import decode_notes
-from cluster.machine.jobs.links.commands import Callback, Needs
-from cluster.machine.shared_value_types import PRIORITY_DEFAULT, JobChanges, JobSpec, RetrySpec
-from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
+from cluster.machine.stored.jobs.requirements import AMOUNT_SCALE, Wants
+from cluster.machine.stored.jobs.rows import (
+    PRIORITY_DEFAULT,
+    Callback,
+    JobChanges,
+    JobSpec,
+    Needs,
+    RetrySpec,
+)
+from cluster.machine.stored.jobs.tables.notes import decode_notes
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.decoding import encode_json

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 import msgspec
 from msgspec import UNSET, Raw
 
-from cluster.machine.workflows.output_conditions import STORED_KEY
+from cluster.machine.stored.workflows.output_conditions import STORED_KEY
 from cluster.services.base.name_validation import validation_error
 from quorate.wire.dead_letters import PatchOperation
 from quorate.wire.parsing.encoded_attributes import argument_mark_of, with_argument_mark

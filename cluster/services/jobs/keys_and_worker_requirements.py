@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from operator import attrgetter
 
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX, GivenCost, JobKey, KeySet
+from cluster.machine.stored.jobs.requirements import AMOUNT_SCALE, Wants, release_of, with_release
+from cluster.machine.stored.jobs.rows import KEYS_MAX, GivenCost, JobKey, KeySet
 from cluster.machine.views import JobView
-from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants, release_of, with_release
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.name_validation import check_label, validation_error

@@ -23,11 +23,10 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.commands import JobGroup
-from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CACHE
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import SubmitWorkflow
-from cluster.machine.workflows.unique_keys import holder, taken_by
-from cluster.machine.workflows.views import end_of_key
+from cluster.machine.reducers.workflows.unique_keys import holder, taken_by
+from cluster.machine.reducers.workflows.views import end_of_key
+from cluster.machine.stored.jobs.rows import ON_CONFLICT_CACHE, JobSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
 from cluster.services.access.finished_jobs import finished_job
 from cluster.services.access.key_namespaces import key_prefixes
 from cluster.services.access.sending_job import SENDING_JOB, SendingJob, key_held_outside

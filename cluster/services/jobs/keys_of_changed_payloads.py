@@ -5,9 +5,8 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.jobs.keys.argument_keys import key_changes
-from cluster.machine.jobs.keys.limit_key_table import JobKey
-from cluster.machine.shared_value_types import JobChanges
+from cluster.machine.reducers.limits.argument_keys import key_changes
+from cluster.machine.stored.jobs.rows import JobChanges, JobKey
 from cluster.machine.views import JobView, ScheduleView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.jobs.declared_task_defaults import declared_argument_keys

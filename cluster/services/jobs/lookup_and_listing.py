@@ -26,11 +26,11 @@ from cluster.history.background_writer import IDS_PER_READ
 from cluster.history.job_rows_to_records import decode_needs, job_cost
 from cluster.history.record_types import HistoryQuery, exceeds
 from cluster.machine import views
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.key_and_date_filter import END_MS, KeysAndDates
-from cluster.machine.shared_value_types import Attempt, JobSpec
+from cluster.machine.reducers.jobs.key_and_date_filter import END_MS, KeysAndDates
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.attempt_cost import Use
+from cluster.machine.stored.jobs.rows import Attempt, JobSpec
 from cluster.machine.views import JobFilter, JobView, MatchingSpecs
-from cluster.machine.workers.attempt_cost import Use
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import restrict_to_visible

@@ -27,8 +27,12 @@ from cluster.actors.workers.stream_chunks import (
     ChunkPosition,
     EventFormat,
 )
-from cluster.machine.durable.streamed_calls import StreamedCall, StreamedCalls, StreamingCaller
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.durable.tables.streamed_calls import (
+    StreamedCall,
+    StreamedCalls,
+    StreamingCaller,
+)
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.views import JobView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.base.errors import ProblemError

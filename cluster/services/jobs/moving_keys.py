@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine.commands import JobGroup
-from cluster.machine.shards import ShardChanges
+from cluster.machine.stored.shards.tables import ShardChanges
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.shard_placement import Shards
 from quorate.wire.parsing.encoded_attributes import given_key, is_cache_key

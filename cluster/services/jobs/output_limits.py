@@ -5,7 +5,7 @@ from typing import NamedTuple
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_envelopes import parent_tenant
 from cluster.machine import views
-from cluster.machine.workflows.views import is_output_consumed, is_output_inspected
+from cluster.machine.reducers.workflows.views import is_output_consumed, is_output_inspected
 from cluster.raft_state import RaftState
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.errors import ProblemError

@@ -9,9 +9,8 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.stored.jobs.rows import Callback, JobSpec
+from cluster.machine.stored.workflows.rows import StepPlan
 from quorate.wire.parsing.job_fields import RETRIES_MAX
 
 _NESTED = ("spec", "undo", "on_success", "on_failure")

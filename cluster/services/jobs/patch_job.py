@@ -4,16 +4,15 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.command_results import Rejected
-from cluster.machine.durable.steps_kept_on_retry import has_begun
-from cluster.machine.jobs.commands import ChangeJob
-from cluster.machine.jobs.description_and_metadata import decode_notes
-from cluster.machine.jobs.keys.argument_keys import changed_keys
-from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.shared_value_types import JobChanges
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.journals.steps_kept_on_retry import has_begun
+from cluster.machine.reducers.limits.argument_keys import changed_keys
+from cluster.machine.stored.jobs.commands import ChangeJob
+from cluster.machine.stored.jobs.requirements import Wants, release_of, with_release
+from cluster.machine.stored.jobs.rows import JobChanges, KeySet
+from cluster.machine.stored.jobs.tables.notes import decode_notes
+from cluster.machine.stored.workers.capability_labels import VERSION_PREFIX
 from cluster.machine.views import JobView
-from cluster.machine.workers.capability_labels import VERSION_PREFIX
-from cluster.machine.workers.job_requirements import Wants, release_of, with_release
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.base.name_validation import validation_error

@@ -11,8 +11,8 @@ import msgspec
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.audit.trail import Entry
-from cluster.machine.durable.step_journal import ANSWER, Function
+from cluster.machine.stored.audit.rows import Entry
+from cluster.machine.stored.durable.rows import ANSWER, Function
 from cluster.machine.views import JobView
 from cluster.services.access.audit import SCAN_BATCH, TenantEntryMatcher, audit_entries
 from cluster.services.access.principals import PRINCIPAL

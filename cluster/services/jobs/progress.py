@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.views import JobView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.base.decoding import encode_json

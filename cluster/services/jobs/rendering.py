@@ -10,13 +10,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.description_and_metadata import decode_notes
-from cluster.machine.jobs.ending.outcome_json_for_dependents import output_as_json
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.jobs.ending.outcome_json_for_dependents import output_as_json
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.attempt_cost import Spent, to_micros
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.jobs.tables.notes import decode_notes
 from cluster.machine.views import JobView
-from cluster.machine.workers.attempt_cost import Spent, to_micros
-from cluster.machine.workers.job_requirements import Wants
 from cluster.policy.dispatch.gates import first_blocking_gate
 from cluster.projections.gate_facts_from_job_view import gate_inputs_of
 from cluster.services.access.payload_redaction import visible_error

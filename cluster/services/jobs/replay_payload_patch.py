@@ -15,9 +15,9 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import SIGNER, single_audit_entry
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.command_results import PerJobCodes, Rejected
+from cluster.machine.base.command_results import PerJobCodes, Rejected
 from cluster.machine.commands import JobChanges, RetryJobs
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.proposing import propose
 from cluster.services.base.decoding import encode_json

@@ -4,15 +4,15 @@ end of that work has freed them. Nothing is proposed, so no job can end between 
 from collections.abc import Sequence
 
 from cluster.machine import views
-from cluster.machine.command_results import Submitted
+from cluster.machine.base.command_results import Submitted
 from cluster.machine.commands import JobGroup
-from cluster.machine.jobs.storage.submit_commands import (
+from cluster.machine.reducers.workflows.unique_keys import holder
+from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import (
     ON_CONFLICT_CANCEL_PREVIOUS,
     ON_CONFLICT_REJECT,
     ON_CONFLICT_RETURN,
 )
-from cluster.machine.state import State
-from cluster.machine.workflows.unique_keys import holder
 from cluster.services.access.sending_job import IS_REPLAY
 
 REPLAYED_POLICIES = (ON_CONFLICT_RETURN, ON_CONFLICT_REJECT, ON_CONFLICT_CANCEL_PREVIOUS)

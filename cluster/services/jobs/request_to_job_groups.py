@@ -11,6 +11,7 @@ from typing import cast
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
+from cluster.machine.base.clock_correction import mark_as_computed
 from cluster.machine.commands import (
     IN_ORDER_POLICIES,
     ON_CONFLICT_AFTER,
@@ -22,13 +23,15 @@ from cluster.machine.commands import (
     JobGroup,
     MixedGroup,
 )
-from cluster.machine.jobs.links.commands import Callback, DatedGroup, Dependency, LinkedGroup, Needs
-from cluster.machine.jobs.storage.submit_commands import (
+from cluster.machine.stored.jobs.commands import SUPERSEDING_POLICIES, DatedGroup
+from cluster.machine.stored.jobs.rows import (
     ON_CONFLICT_CACHE,
     ON_CONFLICT_CANCEL_PREVIOUS,
-    SUPERSEDING_POLICIES,
+    Callback,
+    Dependency,
+    LinkedGroup,
+    Needs,
 )
-from cluster.machine.time.correct_one_timestamp import mark_as_computed
 from cluster.services.access.queue_scope import require_queue_access
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.decoding import encode_json

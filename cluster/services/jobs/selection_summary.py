@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.tables import DEPENDENTS
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.tables.links import DEPENDENTS
 from quorate.wire.bulk_operations import TASKS_COUNTED_MAX, TaskCount
 
 

@@ -12,11 +12,11 @@ from msgspec import UNSET
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine import cells
-from cluster.machine.cells import HOME, ID_RANGE_BITS
-from cluster.machine.jobs.keys.limit_key_table import JobKey
-from cluster.machine.shards import ShardMap, ShardMaps
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.cells import directory
+from cluster.machine.stored.cells.tables import HOME, ID_RANGE_BITS
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec
+from cluster.machine.stored.shards.rows import ShardMap
+from cluster.machine.stored.shards.tables import ShardMaps
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.job_ids import parse_job_id
@@ -58,7 +58,7 @@ class Shards:
     def __init__(self, node: NodeParts, shard_map: ShardMap) -> None:
         self.map = shard_map
         self.key = shard_map.key
-        self.own_cell = cells.own_cell(node.raft.state)
+        self.own_cell = directory.own_cell(node.raft.state)
         self.values = set[str]()  # Those of the batch's valid jobs. "" stands for unsharded ones.
         self._node = node
         self._tasks: dict[tuple[str, str], TaskPlacement] = {}
@@ -156,7 +156,7 @@ class Shards:
             return self.own_cell if is_affected and not unaffected_queues else ""
         usual_cell = PRINCIPAL.get().cell or HOME
         state = self._node.raft.state
-        targets.update(cells.owner_of(state, each) or usual_cell for each in unaffected_queues)
+        targets.update(directory.owner_of(state, each) or usual_cell for each in unaffected_queues)
         if len(targets) > 1:
             raise self._batch_error(f"belong to the cells {', '.join(sorted(targets))}")
         return targets.pop()
@@ -175,7 +175,7 @@ class Shards:
         )
 
     async def _dependency_fault(self, job: JobRequest, shard: Shard) -> str:
-        table = cells.cells(self._node.raft.state)
+        table = directory.cells(self._node.raft.state)
         numbers = {row.number for row in table.rows() if row.name in self.map.cells} - {0}
         for text in job.depends_on or ():
             with suppress(ProblemError):  # The submission reports a job that it cannot find.

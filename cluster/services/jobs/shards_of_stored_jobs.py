@@ -11,10 +11,9 @@ from msgspec import UNSET
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.machine import views
-from cluster.machine.cells import HOME
-from cluster.machine.jobs.keys.limit_key_table import JobKey
-from cluster.machine.shards import ShardMap
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.cells.tables import HOME
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec
+from cluster.machine.stored.shards.rows import ShardMap
 from cluster.machine.views import JobView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.base.decoding import BodyDecoder

@@ -15,17 +15,16 @@ from cluster.actors.payloads.tenant_key_cache import (
 )
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
+from cluster.machine.base.command_results import PerJobCodes, Rejected, Submitted
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.command_results import PerJobCodes, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobGroup, RetryJobs
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import CancelWithoutCleanUp
-from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
-from cluster.machine.mailboxes.delivery import addressee
-from cluster.machine.schedules.ledger_updates import ledger_of
-from cluster.machine.shared_value_types import changed_spec
+from cluster.machine.reducers.ledgers.updates import ledger_of
+from cluster.machine.reducers.mailboxes.delivery import addressee
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import CancelWithoutCleanUp, DatedGroup
+from cluster.machine.stored.jobs.rows import LinkedGroup, changed_spec
+from cluster.machine.stored.workflows.job_tags import without_workflow_tags
 from cluster.machine.views import JobFilter, JobView
-from cluster.machine.workflows.job_tags import without_workflow_tags
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.payload_redaction import require_readable_payloads
 from cluster.services.access.principals import PRINCIPAL

@@ -19,22 +19,8 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, tenant_of
 from cluster.history import HistoryError
 from cluster.history.step_journals import OmittedValue
-from cluster.machine.command_results import Rejected
-from cluster.machine.durable.step_journal import (
-    COMPLETED,
-    ENDED,
-    LASTING_MARK,
-    SLEPT,
-    TRIED,
-    UNDOABLE_MARK,
-    UNDONE_MARK,
-    AdvanceFunctions,
-    Begin,
-    Function,
-    Record,
-    UnusedUndo,
-)
-from cluster.machine.durable.steps_kept_on_retry import (
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.journals.steps_kept_on_retry import (
     has_unfinished_undo,
     is_completed_undo,
     is_key_use,
@@ -42,9 +28,22 @@ from cluster.machine.durable.steps_kept_on_retry import (
     plan_trim,
     spent_random_values,
 )
-from cluster.machine.jobs import lifecycle
-from cluster.machine.mailboxes.delivery import is_receive
-from cluster.machine.mailboxes.table import TOPIC_PREFIX
+from cluster.machine.reducers.mailboxes.delivery import is_receive
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Begin
+from cluster.machine.stored.durable.rows import (
+    COMPLETED,
+    ENDED,
+    LASTING_MARK,
+    SLEPT,
+    TRIED,
+    UNDOABLE_MARK,
+    UNDONE_MARK,
+    Function,
+    Record,
+    UnusedUndo,
+)
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.mailboxes.tables import TOPIC_PREFIX
 from cluster.machine.views import JobView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL

@@ -5,13 +5,13 @@ from itertools import islice
 from cluster.actors.applications.stopped_functions import next_try_ms, stopped_attempts
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.durable.retry_obstacles import obstacle_to_new_payload
-from cluster.machine.durable.steps_kept_on_retry import REFUSE
-from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.run_outcome_tracking import overlapping_runs
+from cluster.machine.reducers.durable.retry_obstacles import obstacle_to_new_payload
+from cluster.machine.reducers.schedules.run_outcome_tracking import overlapping_runs
 from cluster.machine.state import State
+from cluster.machine.stored.durable.rows import REFUSE
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.workflows.job_tags import STEP_TAG
 from cluster.machine.views import JobView
-from cluster.machine.workflows.job_tags import STEP_TAG
 from cluster.services.access.decryption import decrypted_text
 from cluster.services.access.payload_redaction import visible_error
 from cluster.services.access.principals import PRINCIPAL

@@ -4,9 +4,9 @@ This needs no audit trail. A job stores neither the author nor the time, and it 
 latest retry.
 """
 
-from cluster.machine.durable.step_journal import Function
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import Attempt
+from cluster.machine.stored.durable.rows import Function
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import Attempt
 from cluster.machine.views import JobView
 from quorate.wire.durable import REPLAY_DIVERGED
 from quorate.wire.jobs import TimelineEvent

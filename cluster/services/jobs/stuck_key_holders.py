@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from cluster.actors.applications.stuck_jobs import is_stuck, last_error_type
 from cluster.machine import views
-from cluster.machine.command_results import Submitted
+from cluster.machine.base.command_results import Submitted
 from cluster.machine.commands import JobGroup
-from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_RETURN
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import ON_CONFLICT_RETURN
 from cluster.services.access.sending_job import IS_REPLAY
 from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
 

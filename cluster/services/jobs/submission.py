@@ -14,7 +14,7 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.proposals.submission_merging import is_mergeable
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.command_results import Rejected, Result, Submitted
+from cluster.machine.base.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import (
     CancelJobs,
     Command,
@@ -24,13 +24,13 @@ from cluster.machine.commands import (
     SubmitJobs,
     SubmitMixed,
 )
-from cluster.machine.durable.step_journal import AdvanceFunctions
-from cluster.machine.jobs.dead_letters import RetryFunctions
-from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, numbered_key
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_prior_result
-from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
-from cluster.machine.jobs.storage.bulk_request_costs import are_cheap_to_cancel
+from cluster.machine.reducers.jobs.keys.unique_and_idempotency_keys import find_prior_result
+from cluster.machine.reducers.jobs.storage.bulk_request_costs import are_cheap_to_cancel
 from cluster.machine.state import State
+from cluster.machine.stored.durable.commands import AdvanceFunctions
+from cluster.machine.stored.jobs.commands import DatedGroup, RetryFunctions
+from cluster.machine.stored.jobs.rows import LinkedGroup
+from cluster.machine.stored.jobs.tables.outbox_deduplication import NUMBERED_PREFIX, numbered_key
 from cluster.services.access.key_namespaces import earlier_request_key
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose

@@ -15,12 +15,11 @@ from msgspec import UNSET
 from cluster.actors.node_parts import NodeParts
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
-from cluster.machine.jobs.keys.argument_keys import changed_keys, readable_keys
-from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.shared_value_types import JobChanges, JobSpec
+from cluster.machine.reducers.limits.argument_keys import changed_keys, readable_keys
+from cluster.machine.reducers.workers.remembered_pools import is_or_was_served
+from cluster.machine.stored.jobs.rows import Callback, JobChanges, JobSpec
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.machine.views import JobView, ScheduleView
-from cluster.machine.workers.remembered_pools import is_or_was_served
-from cluster.machine.workflows.commands import StepPlan
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import ProblemError

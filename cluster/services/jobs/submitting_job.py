@@ -14,13 +14,12 @@ from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.durable.step_journal import Call
-from cluster.machine.jobs.description_and_metadata import NO_NOTES, Notes, decode_notes
-from cluster.machine.jobs.key_and_date_filter import leading_id
-from cluster.machine.jobs.links.commands import Callback, Needs
+from cluster.machine.reducers.jobs.key_and_date_filter import leading_id
+from cluster.machine.stored.durable.commands import Call
+from cluster.machine.stored.jobs.rows import Callback, Needs
+from cluster.machine.stored.jobs.tables.notes import NO_NOTES, Notes, decode_notes
+from cluster.machine.stored.workflows.rows import StepPlan, Workflow
 from cluster.machine.views import JobView
-from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.table import Workflow
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.sending_job import NAMED_PARENTS
 from cluster.services.jobs.attach_keys_and_metadata import KeysOrNotes

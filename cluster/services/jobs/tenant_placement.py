@@ -12,7 +12,7 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.workers.remembered_pools import is_or_was_served
+from cluster.machine.reducers.workers.remembered_pools import is_or_was_served
 from cluster.services.access.sending_job import (
     OUTSIDE,
     SENDING_JOB,

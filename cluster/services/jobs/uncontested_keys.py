@@ -8,9 +8,9 @@ from operator import add
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
-from cluster.machine.access.views import has_tenants
-from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CACHE, JobGroup
-from cluster.machine.shards import ShardChanges
+from cluster.machine.reducers.tenants.views import has_tenants
+from cluster.machine.stored.jobs.rows import ON_CONFLICT_CACHE, JobGroup
+from cluster.machine.stored.shards.tables import ShardChanges
 from cluster.services.access.principals import Principal
 from cluster.services.jobs.stuck_key_holders import has_stuck_holder
 from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, stored_key

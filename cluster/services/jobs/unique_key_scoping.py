@@ -22,10 +22,10 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.access import views as access_views
-from cluster.machine.applications.assigned_contracts import lane_application
 from cluster.machine.commands import JobGroup
-from cluster.machine.jobs.storage.submit_commands import (
+from cluster.machine.reducers.applications.assigned_contracts import lane_application
+from cluster.machine.reducers.tenants import views as access_views
+from cluster.machine.stored.jobs.rows import (
     ON_CONFLICT_CACHE,
     ON_CONFLICT_REJECT,
     ON_CONFLICT_REPLACE,

@@ -4,11 +4,11 @@ from datetime import datetime
 from typing import TypedDict
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.cells import own_cell
-from cluster.machine.limits.budgets import BudgetCheck, budgets_of
-from cluster.machine.limits.table import Budget, Limit, LimitSubject
-from cluster.machine.shards import shard_map
+from cluster.machine.reducers.cells.directory import own_cell
+from cluster.machine.reducers.limits.budgets import BudgetCheck, budgets_of
+from cluster.machine.reducers.shards.shard_map import shard_map
 from cluster.machine.state import State
+from cluster.machine.stored.limits.rows import Budget, Limit, LimitSubject
 from cluster.policy.budget_calendars import period_around
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.times import time_field

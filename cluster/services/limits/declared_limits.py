@@ -1,6 +1,6 @@
 """Turns the limits in a task's declared options into their stored form, and shows them.
 
-`cluster.machine.limits.declared_limits` explains how they are enforced.
+`cluster.machine.stored.declared_limits.index` explains how they are enforced.
 """
 
 from collections.abc import Mapping
@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.access.tenant_task_names import qualified_task_name
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.limits.strictest_limits import binding
-from cluster.machine.limits.table import (
+from cluster.machine.state import State
+from cluster.machine.stored.declared_limits.strictest import binding
+from cluster.machine.stored.limits.rows import (
     NO_RATE,
     OF_TENANT,
     PROBE_MS,
@@ -22,13 +22,10 @@ from cluster.machine.limits.table import (
     LimitField,
     LimitSubject,
     Rate,
-    is_scoped,
-    rate_of,
-    rate_text,
-    scope_name,
 )
-from cluster.machine.state import State
-from cluster.machine.task_declarations import LimitScope
+from cluster.machine.stored.limits.tables.limits import is_scoped, rate_of, rate_text, scope_name
+from cluster.machine.stored.tasks.rows import LimitScope
+from cluster.machine.stored.tenants.task_names import qualified_task_name
 from cluster.services.access.principals import prefix_for_tenant
 from cluster.services.base.name_validation import check_label, validation_error
 from cluster.services.base.times import time_field

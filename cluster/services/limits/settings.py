@@ -13,9 +13,9 @@ from msgspec import UNSET
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.base import pagination as pages
-from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.table import (
+from cluster.machine.reducers import pagination as pages
+from cluster.machine.stored.limits.commands import SetBreaker, SetLimit
+from cluster.machine.stored.limits.rows import (
     NO_RATE,
     PROBE_MS,
     Budget,
@@ -23,10 +23,8 @@ from cluster.machine.limits.table import (
     LimitField,
     LimitSubject,
     Rate,
-    SetLimit,
-    rate_of,
-    rate_text,
 )
+from cluster.machine.stored.limits.tables.limits import rate_of, rate_text
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.tenant_name_prefixes import without_tenant

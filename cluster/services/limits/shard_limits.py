@@ -3,8 +3,9 @@
 from collections.abc import Iterator
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.limits.table import LimitSubject
-from cluster.machine.task_declarations import declarations, row_name
+from cluster.machine.reducers.tasks.views import declarations
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.tasks.tables import row_name
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.declared_task_defaults import (
     DEFAULT_QUEUE,

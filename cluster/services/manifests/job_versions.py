@@ -5,10 +5,11 @@ from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stuck_steps import advice_for_step
 from cluster.actors.applications.unfit_arguments import UNFIT
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.applications.tables import Version, WorkerVersions
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.applications.tables import WorkerVersions
+from cluster.machine.stored.workers.capability_labels import version_label
+from cluster.machine.stored.workflows.rows import Workflow
 from cluster.machine.views import JobView
-from cluster.machine.workers.capability_labels import version_label
-from cluster.machine.workflows.table import Workflow
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant
 

@@ -1,7 +1,7 @@
 """Keeps requests from replacing or deleting the definitions that an application declares."""
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.applications.tables import OwnedKind
+from cluster.machine.stored.applications.rows import OwnedKind
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.errors import ProblemError
 

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
-from cluster.machine.applications.tables import Version
+from cluster.machine.stored.applications.rows import Version
 from cluster.services.base.errors import ProblemError
 from quorate.wire import applications as wire
 from quorate.wire import decoders

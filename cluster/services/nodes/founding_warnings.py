@@ -6,8 +6,8 @@ which they copied the old cell. Consensus cannot tell that from a mistake, but t
 
 from cluster.consensus.members.founding_guard import IGNORED_JOIN, STRANGER
 from cluster.consensus.read_only_views import founding_warnings
-from cluster.machine.cell_split_table import splits
-from cluster.machine.cells import own_cell
+from cluster.machine.reducers.cells.directory import own_cell
+from cluster.machine.reducers.splits.views import splits
 from cluster.raft_state import RaftState
 from cluster.utils.node_warning import NodeWarning
 

@@ -8,8 +8,8 @@ from cluster.consensus.network.certificate_files import expiry_warnings
 from cluster.consensus.network.tls import TlsContexts
 from cluster.consensus.read_only_views import awaited_founders, second_cluster_reason
 from cluster.machine import views
-from cluster.machine.alerts.channels import channels
 from cluster.machine.feature_level_support import OLDEST_SERVED_LEVEL, STOPPED_UPGRADE
+from cluster.machine.reducers.alerts.channels import channels
 from cluster.services.access.principals import PRINCIPAL, UNAUTHENTICATED
 from cluster.services.base.errors import ProblemError
 from cluster.services.nodes.founding_warnings import unexplained_founding_warnings

@@ -4,7 +4,7 @@ import hashlib
 from functools import lru_cache
 
 from cluster.consensus.members.regions_and_generations import generation_of
-from cluster.machine import cells
+from cluster.machine.reducers.cells import directory
 from cluster.raft_state import RaftState
 from quorate.wire.cluster_identity import ClusterIdentity
 
@@ -26,7 +26,7 @@ def own_generation(raft: RaftState) -> int:
 
 
 def identity_view(raft: RaftState) -> ClusterIdentity | None:
-    state, cell = raft.state, cells.identity(raft.state)
+    state, cell = raft.state, directory.identity(raft.state)
     if not (cluster_id := own_id(raft)):
         return None
     has_past = state.first_id_after_restore or state.awaits_incarnation or (cell and cell.number)

@@ -10,13 +10,19 @@ from zlib import crc32
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.imports import receipts
-from cluster.machine.imports.commands import ImportLost, Item, Origin, StoredJob, StoredMessage
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.key_and_date_filter import END_MS, KeysAndDates
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import form_in_use
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.imports import receipts
+from cluster.machine.reducers.jobs.key_and_date_filter import END_MS, KeysAndDates
+from cluster.machine.reducers.jobs.keys.unique_and_idempotency_keys import form_in_use
 from cluster.machine.state import State
+from cluster.machine.stored.imports.commands import (
+    ImportLost,
+    Item,
+    Origin,
+    StoredJob,
+    StoredMessage,
+)
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.lookup_and_listing import find_job_on_any_node, list_jobs_page
 from quorate.wire.parsing.encoded_attributes import (

@@ -12,10 +12,13 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_at_rest import CannotEncrypt
 from cluster.actors.payloads.tenant_key_cache import associated_data_of
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.machine import cells
-from cluster.machine.audit.trail import NoteAct
-from cluster.machine.imports import receipts
-from cluster.machine.imports.commands import (
+from cluster.machine.reducers.cells import directory
+from cluster.machine.reducers.imports import receipts
+from cluster.machine.reducers.jobs.resource_type import jobs_audit_target
+from cluster.machine.reducers.workflows.unique_keys import holder
+from cluster.machine.state import State
+from cluster.machine.stored.audit.commands import NoteAct
+from cluster.machine.stored.imports.commands import (
     Imported,
     ImportLost,
     ImportSignals,
@@ -23,11 +26,8 @@ from cluster.machine.imports.commands import (
     StoredJob,
     StoredWorkflow,
 )
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.commands import Dependency
-from cluster.machine.jobs.resource_type import jobs_audit_target
-from cluster.machine.state import State
-from cluster.machine.workflows.unique_keys import holder
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import Dependency
 from cluster.services.access.key_namespaces import key_prefixes
 from cluster.services.access.proposing import propose
 from cluster.services.base.errors import ProblemError
@@ -63,7 +63,7 @@ class Source(msgspec.Struct, array_like=True, frozen=True):
     def of(cls, state: State, incarnation: str) -> Source:
         opening = state.tables.access.opening
         digest = b"" if opening is None else sha256(b"import " + opening.node_secret).digest()
-        return cls(incarnation, cells.own_cell(state), digest)
+        return cls(incarnation, directory.own_cell(state), digest)
 
 
 async def import_lost_work(node: NodeParts, request: LostWorkRequest) -> LostWorkAnswer:
@@ -122,7 +122,7 @@ async def _render(
 
 
 def _refused(state: State, item_id: str, name: str, refusal: str) -> LostWorkOutcome:
-    cell = cells.owner_of(state, name) if refusal == "other_cell" else None
+    cell = directory.owner_of(state, name) if refusal == "other_cell" else None
     return LostWorkOutcome(item_id, None, REFUSALS[cast(Refusal, refusal)], cell)
 
 
@@ -144,7 +144,7 @@ def _require_same_cluster(node: NodeParts, source: Source) -> None:
     state = node.raft.state
     own = Source.of(state, node.raft.consensus.members().incarnation)
     lineage = [own.cell]
-    while (row := cells.cells(state).find(lineage[-1])) and row.parent not in ("", *lineage):
+    while (row := directory.cells(state).find(lineage[-1])) and row.parent not in ("", *lineage):
         lineage.append(row.parent)
     is_related = b"" != source.secret_hash == own.secret_hash and source.cell in lineage
     if source.incarnation != own.incarnation and not is_related:

@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.imports.commands import Item, StoredJob, StoredWorkflow
-from cluster.machine.jobs.create_cancel_expire import extra_of
-from cluster.machine.jobs.dead_letters import encode_dead_letters
-from cluster.machine.workflows.unique_keys import holder
+from cluster.machine.reducers.jobs.create_cancel_expire import extra_of
+from cluster.machine.reducers.workflows.unique_keys import holder
+from cluster.machine.stored.imports.commands import Item, StoredJob, StoredWorkflow
+from cluster.machine.stored.jobs.dead_letter_rows import encode_dead_letters
 from cluster.services.access.key_namespaces import key_as_given
 from cluster.services.jobs.keys_in_shared_queues import (
     in_turn,

@@ -18,8 +18,8 @@ from cluster.history.hourly_and_daily_totals import (
     TotalsKey,
     uncounted_ms,
 )
-from cluster.machine.access import views
-from cluster.machine.workers.attempt_cost import PER_MICRO, Spent, to_micros
+from cluster.machine.reducers.cells import directory
+from cluster.machine.stored.jobs.attempt_cost import PER_MICRO, Spent, to_micros
 from cluster.services.access.principals import PRINCIPAL, Principal
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.errors import ProblemError
@@ -85,7 +85,7 @@ async def build_report(node: NodeParts, query: ReportQuery) -> ReportAnswer:
     totals_by_key = _visible_totals(
         await node.history.totals(span_ms, since_ms, kind, throttle), principal
     )
-    tenants = views.tenants(node.raft.state) if query.by == "tenant" else set()
+    tenants = directory.tenants(node.raft.state) if query.by == "tenant" else set()
     # With a thousand tasks, this would block the event loop for too long.
     rows = await asyncio.to_thread(_rows, totals_by_key, query, tenants, throttle.throttled)
     notes = _notes(query.by, [*totals_by_key.values()])

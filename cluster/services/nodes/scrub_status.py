@@ -5,8 +5,10 @@ from collections import Counter, deque
 from cluster.actors.node_parts import NodeParts
 from cluster.consensus.network.message_format import ScrubReport
 from cluster.consensus.read_only_views import log_scrub_of
-from cluster.machine.erasures.table import CleanedStore, CleanedStores, erasures, last_request
+from cluster.machine.reducers.erasures.views import erasures, last_request
 from cluster.machine.state import State
+from cluster.machine.stored.erasures.rows import CleanedStore
+from cluster.machine.stored.erasures.tables import CleanedStores
 from cluster.raft_state import RaftState
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.times import time_field

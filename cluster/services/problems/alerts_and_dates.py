@@ -5,7 +5,7 @@ from functools import partial
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.schedules.lateness import Lateness
 from cluster.actors.schedules.reason_texts import name_of
-from cluster.machine.alerts.table import incidents
+from cluster.machine.reducers.alerts.views import incidents
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.alerts.rules import incident_text
 from cluster.services.problems.finding import Finding, Findings, counted, stored

@@ -2,9 +2,10 @@
 
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.node_parts import NodeParts
-from cluster.machine import cells
-from cluster.machine.applications.tables import Application, Owned
+from cluster.machine.reducers.cells import directory
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Application, Owned
+from cluster.machine.stored.cells import tables as cells_tables
 from cluster.services.applications.switch import OTHER_CELL_NOTE
 from cluster.services.problems.finding import Finding, Findings, stored
 from cluster.services.problems.releases import release_problems
@@ -48,7 +49,7 @@ def _stopped_definitions(state: State, row: Application) -> Findings:
         facts = {"app": stored(row.name), "release": current.release_name}
         if there := _other_cell(state, row, owned):
             kind = "schedule_in_other_cell"
-            facts |= {"here": cells.own_cell(state), "there": there}
+            facts |= {"here": directory.own_cell(state), "there": there}
         elif row.pinned:
             continue  # An operator has chosen the version, and not a worker.
         name = stored(owned.stored_as)
@@ -65,14 +66,14 @@ def _stopped_definitions(state: State, row: Application) -> Findings:
 
 def _other_cell(state: State, row: Application, owned: Owned) -> str:
     """Describes the cell of a stopped schedule that the code still declares, or returns ""."""
-    if owned.kind != "schedule" or cells.identity(state) is None:
+    if owned.kind != "schedule" or directory.identity(state) is None:
         return ""
     versions = filter(None, map(state.tables.versions.find, (row.current, *row.pools)))
     if not any(owned.name in each.outline.schedules for each in versions):
         return ""
     schedule = state.tables.schedules[owned.stored_as]
-    cell = cells.owner_of(state, schedule.spec.queue) or cells.HOME
-    if cell != cells.own_cell(state):
+    cell = directory.owner_of(state, schedule.spec.queue) or cells_tables.HOME
+    if cell != directory.own_cell(state):
         return f"the cell {cell}"
     return "the cell of its new queue" if schedule.note == OTHER_CELL_NOTE else ""
 

@@ -3,7 +3,7 @@
 from datetime import UTC, datetime
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.access.key_activity import RevokedKey
+from cluster.machine.stored.access.rows import RevokedKey
 from cluster.services.access.principals import prefix_for_tenant
 from cluster.services.problems.finding import Finding, Findings
 

@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Sequence
 
-from cluster.machine.queue_and_task_controls import ALL_QUEUES, Control
+from cluster.machine.stored.queues.rows import ALL_QUEUES, Control
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import task_name_for_caller, without_tenant
 

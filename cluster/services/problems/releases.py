@@ -7,9 +7,10 @@ reported while a canary or an earlier release has a worker.
 
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.applications.standing import current_versions
-from cluster.machine.applications.tables import Application, Version, WorkerVersions
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Application, Version
+from cluster.machine.stored.applications.standing import current_versions
+from cluster.machine.stored.applications.tables import WorkerVersions
 from cluster.services.applications.deploy_differences import deploy_differences
 from cluster.services.problems.finding import Finding, Findings, stored
 from cluster.services.problems.waiting_jobs import ROLLOUT_MS

@@ -6,11 +6,11 @@ from itertools import batched, islice
 from typing import NamedTuple
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.durable.loose_ends import UNCOVERED, LooseEnd
-from cluster.machine.durable.outlasting_jobs import unfinished_job
-from cluster.machine.durable.step_journal import CANCELLED, COMPLETED, FAILED, TRIED, Function
-from cluster.machine.durable.steps_kept_on_retry import is_undo
+from cluster.machine.reducers.durable.outlasting_jobs import unfinished_job
+from cluster.machine.reducers.journals.steps_kept_on_retry import is_undo
 from cluster.machine.state import State
+from cluster.machine.stored.durable.rows import CANCELLED, COMPLETED, FAILED, TRIED, Function
+from cluster.machine.stored.durable.tables.loose_ends import UNCOVERED, LooseEnd
 from cluster.services.jobs.failed_undos import IDS_PER_YIELD, all_failed_undos
 from cluster.services.jobs.step_journal_queries import names_not_undone
 from cluster.services.problems.finding import Finding, Findings, pending_jobs, stored

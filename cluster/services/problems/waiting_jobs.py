@@ -7,8 +7,8 @@ from functools import partial
 from cluster.actors.applications.stored_work import Lane
 from cluster.actors.applications.stranded_work import STOPPED, Stranded, stranded_jobs
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
-from cluster.machine.workers.remembered_pools import is_or_was_served
+from cluster.machine.reducers.workers.remembered_pools import is_or_was_served
+from cluster.machine.stored.queues.rows import NOTIFICATION_LANE
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.applications.keeper import ALERT_AFTER_MS
 from cluster.services.jobs.stopped_jobs import blocked_schedules

@@ -16,7 +16,7 @@ from functools import partial
 from typing import NamedTuple
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.workers.attempt_cost import has_preemptible_label
+from cluster.machine.stored.jobs.attempt_cost import has_preemptible_label
 from cluster.projections.worker_losses import Pool
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.problems.finding import Fact, Finding, Findings, counted, stored

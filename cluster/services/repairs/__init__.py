@@ -34,7 +34,7 @@ Invariants
 Where a rule belongs
 --------------------
 
-`machine.durable.steps_kept_on_retry` and `retry_obstacles` have frozen rules. The
+`machine.reducers.journals.steps_kept_on_retry` and `retry_obstacles` have frozen rules. The
 leader starts from them, but they must not change, because reducers apply them to commands without a
 decision. Change a rule in this package instead, which needs no feature level. Apart from old logs,
 a reducer still applies those rules to:

@@ -2,8 +2,8 @@
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
-from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.views import JobView
 from cluster.services.access.decryption import decrypted_text
 from cluster.services.access.payload_redaction import visible_error

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.durable.retry_obstacles import obstacle_in_journal
-from cluster.machine.durable.step_journal import Function
+from cluster.machine.reducers.durable.retry_obstacles import obstacle_in_journal
+from cluster.machine.stored.durable.rows import Function
 from cluster.services.repairs.recorded_work import name_of, reserved_part
 from quorate.wire.durable import ERROR_OUTSIDE_STEPS
 from quorate.wire.durable_values import CLEANED_UP

@@ -7,18 +7,16 @@ from msgspec.structs import asdict, replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.command_results import Rejected
-from cluster.machine.durable.repair_decisions import Decision, function_checksum
-from cluster.machine.durable.retry_obstacles import RetryObstacle
-from cluster.machine.durable.step_journal import Function, Trim
-from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
-from cluster.machine.jobs.dead_letters import (
-    RetryFunctions,
-    RetryJobs,
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.dead_letters.retry_and_purge import (
     obstacle_of,
     own_replay_refusal,
     plan_retry,
 )
+from cluster.machine.reducers.durable.retry_obstacles import RetryObstacle
+from cluster.machine.reducers.journals.repair_decisions import function_checksum
+from cluster.machine.stored.durable.rows import KEEP, REPEAT, Decision, Function, Trim
+from cluster.machine.stored.jobs.commands import RetryFunctions, RetryJobs
 from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.base.name_validation import validation_error
 from cluster.services.durable.steps import last_interruption

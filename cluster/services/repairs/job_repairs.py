@@ -21,12 +21,12 @@ from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.command_results import Rejected
-from cluster.machine.durable.repair_decisions import related_jobs
-from cluster.machine.jobs.dead_letters import RetryFunctions, RetryJobs
-from cluster.machine.jobs.keys.argument_keys import changed_keys
-from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.workers.job_requirements import with_release
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.journals.repair_decisions import related_jobs
+from cluster.machine.reducers.limits.argument_keys import changed_keys
+from cluster.machine.stored.jobs.commands import RetryFunctions, RetryJobs
+from cluster.machine.stored.jobs.requirements import with_release
+from cluster.machine.stored.jobs.rows import KeySet
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import require_follow_ups
 from cluster.services.base.errors import ProblemError, problem_from_rejection

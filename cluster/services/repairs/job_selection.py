@@ -6,7 +6,7 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.history import HistoryError
 from cluster.machine import views
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.errors import (
     ProblemError,

@@ -10,13 +10,23 @@ from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.durable.retry_obstacles import (
+from cluster.machine.reducers.durable.retry_obstacles import (
     function_to_continue,
     half_done_calls,
     obstacle_of_child,
 )
-from cluster.machine.durable.step_journal import (
+from cluster.machine.reducers.jobs.ending.outcome_json_for_dependents import outcome_status
+from cluster.machine.reducers.journals.steps_kept_on_retry import (
+    calls_of,
+    has_unfinished_undo,
+    is_keyless,
+    is_lasting,
+    plan_trim,
+)
+from cluster.machine.stored.durable.rows import (
     JOB_UNSUCCESSFUL,
+    REFUSE,
+    REPEAT,
     TRIED,
     Function,
     Record,
@@ -24,16 +34,6 @@ from cluster.machine.durable.step_journal import (
     Trim,
     Wait,
 )
-from cluster.machine.durable.steps_kept_on_retry import (
-    REFUSE,
-    REPEAT,
-    calls_of,
-    has_unfinished_undo,
-    is_keyless,
-    is_lasting,
-    plan_trim,
-)
-from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_status
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.repairs.attempt_facts import last_error
 from cluster.services.repairs.recorded_work import RecordedWork, Work, key_round_of, value_of

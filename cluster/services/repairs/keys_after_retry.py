@@ -6,8 +6,8 @@ Only the API can do that, because the names of steps may be encrypted.
 from typing import Any
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.durable.step_journal import JOB_UNSUCCESSFUL, Function, Repair
-from cluster.machine.durable.steps_kept_on_retry import is_key_use
+from cluster.machine.reducers.journals.steps_kept_on_retry import is_key_use
+from cluster.machine.stored.durable.rows import JOB_UNSUCCESSFUL, Function, Repair
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.jobs.step_journal_queries import decode_step_name
 from quorate.wire.durable import name_text

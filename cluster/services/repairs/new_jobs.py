@@ -10,13 +10,13 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.history import HistoryError
 from cluster.history.step_journals import RETENTION_MS
-from cluster.machine.durable.step_journal import Function, Record
-from cluster.machine.jobs import lifecycle
+from cluster.machine.reducers.workflows.unique_keys import holder
+from cluster.machine.stored.durable.rows import Function, Record
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.workflows.job_tags import results_tag
+from cluster.machine.stored.workflows.rows import Step, Workflow
 from cluster.machine.views import JobFilter, JobView
 from cluster.machine.views import job as job_view
-from cluster.machine.workflows.job_tags import results_tag
-from cluster.machine.workflows.table import Step, Workflow
-from cluster.machine.workflows.unique_keys import holder
 from cluster.services.access.key_namespaces import namespace
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant

@@ -9,9 +9,9 @@ import msgspec
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.history.step_journals import OmittedValue
-from cluster.machine.durable import step_journal as journal
-from cluster.machine.durable.step_journal import Function, Record, Repair
-from cluster.machine.durable.steps_kept_on_retry import is_key_use, is_random, is_undone
+from cluster.machine.reducers.journals.steps_kept_on_retry import is_key_use, is_random, is_undone
+from cluster.machine.stored.durable import rows as journal
+from cluster.machine.stored.durable.rows import Function, Record, Repair
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.jobs.step_journal_queries import decode_step_name
 from cluster.services.repairs.attempt_facts import error_text

@@ -4,8 +4,12 @@ from collections.abc import Sequence
 from shlex import quote
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.durable.retry_obstacles import Cause, RetryObstacle, calls_needing_choice
-from cluster.machine.durable.steps_kept_on_retry import is_random
+from cluster.machine.reducers.durable.retry_obstacles import (
+    Cause,
+    RetryObstacle,
+    calls_needing_choice,
+)
+from cluster.machine.reducers.journals.steps_kept_on_retry import is_random
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.errors import ProblemError

@@ -9,10 +9,11 @@ from msgspec.structs import replace
 from cluster.actors.applications.stopped_functions import resuming
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.command_results import Submitted
-from cluster.machine.durable.step_journal import AcceptChanges, AdvanceFunctions, Begin, Trim
-from cluster.machine.durable.steps_kept_on_retry import is_completed_undo
-from cluster.machine.jobs.keys.argument_keys import changed_keys
+from cluster.machine.base.command_results import Submitted
+from cluster.machine.reducers.journals.steps_kept_on_retry import is_completed_undo
+from cluster.machine.reducers.limits.argument_keys import changed_keys
+from cluster.machine.stored.durable.commands import AcceptChanges, AdvanceFunctions, Begin
+from cluster.machine.stored.durable.rows import Trim
 from cluster.services.access.proposing import propose
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.admission import reserve_job_quota

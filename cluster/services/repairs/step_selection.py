@@ -2,16 +2,16 @@
 
 from msgspec.structs import replace
 
-from cluster.machine.durable.repair_decisions import ClearedSteps, RetriedSteps
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters import can_resume
+from cluster.machine.reducers.dead_letters.retry_and_purge import can_resume
+from cluster.machine.reducers.workflows.rerun_and_mark_steps import graph_checksum, select_steps
+from cluster.machine.reducers.workflows.submit_pause_cancel_retry import steps_to_retry
+from cluster.machine.reducers.workflows.teardowns import scopes_to_repeat
+from cluster.machine.reducers.workflows.which_failures_are_handled import has_begun_without
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import RerunSteps
-from cluster.machine.workflows.rerun_and_mark_steps import graph_checksum, select_steps
-from cluster.machine.workflows.submit_pause_cancel_retry import steps_to_retry
-from cluster.machine.workflows.table import Step, Workflow
-from cluster.machine.workflows.teardowns import scopes_to_repeat
-from cluster.machine.workflows.which_failures_are_handled import has_begun_without
+from cluster.machine.stored.durable.rows import ClearedSteps, RetriedSteps
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.workflows.commands import RerunSteps
+from cluster.machine.stored.workflows.rows import Step, Workflow
 
 
 def steps_of_retry(

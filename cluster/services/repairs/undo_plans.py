@@ -9,17 +9,17 @@ from collections.abc import Awaitable, Callable
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.durable.repair_decisions import Decision, restoration_checksum
-from cluster.machine.durable.step_journal import Function, Trim
-from cluster.machine.undo.before_image import BeforeImage, interrupted_calls
-from cluster.machine.undo.commands import Undo
-from cluster.machine.undo.job_restoration import (
+from cluster.machine.reducers.journals.repair_decisions import restoration_checksum
+from cluster.machine.reducers.undo.job_restoration import (
     UndoPageData,
     is_dry_run_reliable,
     plan_restoration,
     predict_unrestorable,
 )
-from cluster.machine.undo.log import UndoPage
+from cluster.machine.stored.durable.rows import Decision, Function, Trim
+from cluster.machine.stored.undo.before_image import BeforeImage, interrupted_calls
+from cluster.machine.stored.undo.commands import Undo
+from cluster.machine.stored.undo.rows import UndoPage
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.errors import ProblemError
 from cluster.services.repairs.journal_preview import describe_trim

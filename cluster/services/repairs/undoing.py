@@ -13,14 +13,15 @@ from cluster.actors.chore_scheduler import next_slice
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.command_results import Rejected
-from cluster.machine.jobs import lifecycle
-from cluster.machine.undo.before_image import BeforeImage, ids_in, interrupted_calls
-from cluster.machine.undo.commands import Undo
-from cluster.machine.undo.deleted_schedules import decode_schedule
-from cluster.machine.undo.job_restoration import is_dry_run_reliable, predict_unrestorable
-from cluster.machine.undo.log import UndoEntry, UndoLog, UndoPage
+from cluster.machine.reducers.undo.deleted_schedules import decode_schedule
+from cluster.machine.reducers.undo.job_restoration import is_dry_run_reliable, predict_unrestorable
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.undo.before_image import BeforeImage, ids_in, interrupted_calls
+from cluster.machine.stored.undo.commands import Undo
+from cluster.machine.stored.undo.rows import UndoEntry, UndoPage
+from cluster.machine.stored.undo.tables import UndoLog
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import require_follow_ups
 from cluster.services.access.role_permissions import SUBMIT_QUEUE

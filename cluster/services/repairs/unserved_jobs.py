@@ -8,11 +8,11 @@ workflow's step keeps its queue, the retry needs a confirmation instead.
 from typing import NamedTuple
 
 from cluster.actors.applications.footprint import ANY_QUEUE, Footprint
-from cluster.machine.applications.standing import current_versions
-from cluster.machine.applications.tables import Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.applications.rows import Version
+from cluster.machine.stored.applications.standing import current_versions
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.errors import ProblemError
 from quorate.wire.workers import BUILT_IN_TASKS

@@ -4,9 +4,13 @@ from collections.abc import Collection, Container, Iterator
 
 from msgspec.structs import replace
 
+from cluster.machine.reducers.workflows.which_failures_are_handled import (
+    FAILED_STATES,
+    has_begun_without,
+)
 from cluster.machine.state import State
-from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Workflow
-from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, has_begun_without
+from cluster.machine.stored.workflows.rows import RUNNING, WAITING, Workflow
+from cluster.machine.stored.workflows.tables.workflows import WORKFLOWS
 from quorate.wire.repairs import KEPT, NEW_KEY, RepairedWork
 
 

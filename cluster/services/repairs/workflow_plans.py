@@ -10,25 +10,26 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.schedules.reason_texts import name_of
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.command_results import Rejected
-from cluster.machine.durable.repair_decisions import (
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.dead_letters.retry_and_purge import can_resume
+from cluster.machine.reducers.journals.repair_decisions import workflow_checksum
+from cluster.machine.reducers.workflows.submit_pause_cancel_retry import (
+    steps_to_retry,
+    workflow_retry_refusal,
+)
+from cluster.machine.reducers.workflows.views import failed_undos
+from cluster.machine.state import State
+from cluster.machine.stored.durable.rows import (
     ClearedSteps,
     Decision,
     RetriedSteps,
     WorkflowDecision,
-    workflow_checksum,
 )
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters import RetryJobs, can_resume
-from cluster.machine.schedules.ledger import Interval
-from cluster.machine.state import State
-from cluster.machine.workflows.commands import RetryWorkflow
-from cluster.machine.workflows.submit_pause_cancel_retry import (
-    steps_to_retry,
-    workflow_retry_refusal,
-)
-from cluster.machine.workflows.table import RUNNING, Workflow
-from cluster.machine.workflows.views import failed_undos
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import RetryJobs
+from cluster.machine.stored.schedules.rows import Interval
+from cluster.machine.stored.workflows.commands import RetryWorkflow
+from cluster.machine.stored.workflows.rows import RUNNING, Workflow
 from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.repairs.alternatives import alternatives_of
 from cluster.services.repairs.job_plans import JobPlan, Options, plan_job

@@ -7,14 +7,15 @@ from cluster.actors.schedules.interval_planning import IntervalPlanner, gaps_of
 from cluster.actors.schedules.reason_texts import name_of
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.command_results import Rejected
-from cluster.machine.schedules.commands import (
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.ledgers.updates import ledger_of
+from cluster.machine.reducers.schedules.overlap import assured_times
+from cluster.machine.reducers.schedules.start_and_stop_backfills import OPEN_MAX
+from cluster.machine.reducers.schedules.views import unstarted_runs
+from cluster.machine.state import State
+from cluster.machine.stored.schedules.commands import NoteInput, SkipIntervals, StartDatedBackfill
+from cluster.machine.stored.schedules.rows import (
     BACKFILL_NOMINALS_MAX,
-    NoteInput,
-    SkipIntervals,
-    StartDatedBackfill,
-)
-from cluster.machine.schedules.ledger import (
     INPUTS_MAX,
     TRIGGERED,
     Input,
@@ -23,11 +24,6 @@ from cluster.machine.schedules.ledger import (
     UnmetWait,
     by_time,
 )
-from cluster.machine.schedules.ledger_updates import ledger_of
-from cluster.machine.schedules.overlap import assured_times
-from cluster.machine.schedules.start_and_stop_backfills import OPEN_MAX
-from cluster.machine.schedules.views import unstarted_runs
-from cluster.machine.state import State
 from cluster.services.access.proposing import propose
 from cluster.services.access.queue_scope import require_follow_ups
 from cluster.services.access.tenant_name_prefixes import without_tenant

@@ -5,9 +5,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from cluster.machine.jobs.description_and_metadata import NO_NOTES, Notes, decode_notes
-from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.stored.jobs.tables.notes import NO_NOTES, Notes, decode_notes
+from cluster.machine.stored.workflows.rows import StepPlan, Workflow
 from cluster.services.jobs.submitting_job import notes_of_step, with_notes
 from quorate.wire.parsing.job_fields import METADATA_MAX
 

@@ -19,28 +19,28 @@ from msgspec.structs import replace
 from cluster.actors.applications.stuck_steps import retry_warning
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.applications.resource_type import ChooseGraphs
-from cluster.machine.applications.tables import ChosenGraphs
-from cluster.machine.command_results import Rejected
-from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.ledger import TRIGGERED, Interval, by_time
-from cluster.machine.schedules.ledger_updates import ledger_of
-from cluster.machine.views import ScheduleView
-from cluster.machine.workflows import rerun_and_mark_steps
-from cluster.machine.workflows.commands import (
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.ledgers.updates import ledger_of
+from cluster.machine.reducers.workflows import rerun_and_mark_steps
+from cluster.machine.reducers.workflows.graph_replacement import new_plans, with_graph
+from cluster.machine.reducers.workflows.step_readiness import PAYLOAD_BYTES_MAX
+from cluster.machine.reducers.workflows.which_failures_are_handled import FAILED_STATES
+from cluster.machine.stored.applications.commands import ChooseGraphs
+from cluster.machine.stored.applications.tables import ChosenGraphs
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.schedules.rows import TRIGGERED, Interval, by_time
+from cluster.machine.stored.workflows.commands import MarkStep, RerunSteps, RerunWithGraph
+from cluster.machine.stored.workflows.dag_index import Graph
+from cluster.machine.stored.workflows.job_tags import results_tag
+from cluster.machine.stored.workflows.rows import (
     MAP_ITEM_REF,
-    MarkStep,
-    RerunSteps,
-    RerunWithGraph,
+    RUNNING,
     StepPlan,
+    Workflow,
     parse_ref,
 )
-from cluster.machine.workflows.dag_index import Graph
-from cluster.machine.workflows.graph_replacement import new_plans, with_graph
-from cluster.machine.workflows.job_tags import results_tag
-from cluster.machine.workflows.step_readiness import PAYLOAD_BYTES_MAX
-from cluster.machine.workflows.table import RUNNING, WORKFLOWS_MAX, Workflow
-from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES
+from cluster.machine.stored.workflows.tables.workflows import WORKFLOWS_MAX
+from cluster.machine.views import ScheduleView
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import require_follow_ups
 from cluster.services.applications.current_graph import declared_plans, is_same_graph

@@ -14,10 +14,10 @@ import msgspec
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import audit_old_definition
-from cluster.machine import calendars
-from cluster.machine.calendars import CalendarRow
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.commands import DeleteCalendar, PutCalendar
+from cluster.machine.reducers.schedules import calendars
+from cluster.machine.stored.schedules.tables.calendars import CalendarRow
 from cluster.services.base.decoding import encode_json
 from cluster.services.base.errors import ProblemError, enforce_rules, problem_from_rejection
 from cluster.services.base.pagination import NamesQuery, page_by_name

@@ -8,8 +8,9 @@ from msgspec.structs import replace
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.machine.commands import PutLinkedSchedule, PutSchedule
-from cluster.machine.jobs.links.commands import Callback, Needs
-from cluster.machine.schedules.commands import PutPipelineSchedule, ScheduledWorkflow
+from cluster.machine.stored.jobs.rows import Callback, Needs
+from cluster.machine.stored.schedules.commands import PutPipelineSchedule
+from cluster.machine.stored.schedules.rows import ScheduledWorkflow
 from cluster.machine.views import ScheduleView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.jobs.request_to_job_groups import callback_of, locks_keys_and_notes

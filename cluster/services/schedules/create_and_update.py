@@ -22,18 +22,17 @@ from cluster.actors.proposals.audit_context import audit_old_definition
 from cluster.actors.schedules.interval_planning import IntervalPlanner, gaps_of
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
+from cluster.machine.base.command_results import Rejected, Result, ScheduleVersioned
 from cluster.machine.base.schedule_timing_types import MissedRange
-from cluster.machine.command_results import Rejected, Result, ScheduleVersioned
 from cluster.machine.commands import PauseSchedule, PutSchedule, ResumeSchedule
-from cluster.machine.schedules.commands import (
+from cluster.machine.reducers.templates.versions import templates
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.schedules.commands import (
     NoteOmissions,
-    Omissions,
     PutOpenSchedule,
     PutPipelineSchedule,
-    ScheduledWorkflow,
 )
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.templates import templates
+from cluster.machine.stored.schedules.rows import Omissions, ScheduledWorkflow
 from cluster.machine.views import ScheduleView
 from cluster.policy.timing import Occurrence, TimingError
 from cluster.services.access.payload_redaction import require_readable_payloads

@@ -24,17 +24,13 @@ from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.commands import PutSchedule
-from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.schedules.commands import (
-    Omissions,
-    PutOpenSchedule,
-    PutPipelineSchedule,
-    ScheduledWorkflow,
-)
-from cluster.machine.schedules.side_tables import ScheduleOmissionTable
-from cluster.machine.templates import templates
+from cluster.machine.reducers.templates.versions import templates
+from cluster.machine.stored.jobs.rows import Callback
+from cluster.machine.stored.schedules.commands import PutOpenSchedule, PutPipelineSchedule
+from cluster.machine.stored.schedules.rows import Omissions, ScheduledWorkflow
+from cluster.machine.stored.schedules.tables.side_tables import ScheduleOmissionTable
 from cluster.machine.views import ScheduleView
 from cluster.services.access.principals import ANYBODY, PRINCIPAL, prefix_for_tenant
 from cluster.services.access.queue_scope import ANY, require_queue_access

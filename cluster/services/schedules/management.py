@@ -16,7 +16,7 @@ from cluster.actors.schedules.lateness import Lateness
 from cluster.actors.schedules.reason_texts import name_of
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.commands import DeleteSchedule, PauseSchedule
 from cluster.machine.views import ScheduleView
 from cluster.services.access.key_namespaces import earlier_request_key, key_as_given

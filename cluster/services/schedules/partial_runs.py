@@ -5,8 +5,8 @@ from typing import NamedTuple
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.schedules.interval_planning import IntervalPlanner
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.jobs.lifecycle import COMPLETED, RUNNING
-from cluster.machine.schedules.ledger import Interval
+from cluster.machine.stored.jobs.lifecycle import COMPLETED, RUNNING
+from cluster.machine.stored.schedules.rows import Interval
 from cluster.machine.views import ScheduleView
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.errors import ProblemError

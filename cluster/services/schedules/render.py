@@ -14,8 +14,8 @@ from cluster.machine.base.schedule_timing_types import (
     Trigger,
 )
 from cluster.machine.commands import PutSchedule
-from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.lifecycle import STATUS
 from cluster.machine.views import ScheduleView
 from cluster.policy.timing.plan_in_english import describe_plan
 from cluster.services.access.payload_redaction import HIDDEN_CHANGES, redact_payloads

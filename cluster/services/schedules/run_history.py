@@ -18,9 +18,9 @@ from cluster.actors.schedules.reason_texts import REASONS
 from cluster.history import ScheduleEventRecord
 from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import TIME_MS_MAX
-from cluster.machine.schedules.ledger_updates import ledger_of
-from cluster.machine.schedules.recent_history import LAUNCH_KINDS, NOT_RUN_KINDS
-from cluster.machine.shared_value_types import ScheduleEvent
+from cluster.machine.reducers.ledgers.updates import ledger_of
+from cluster.machine.reducers.schedules.recent_history import LAUNCH_KINDS, NOT_RUN_KINDS
+from cluster.machine.stored.schedules.rows import ScheduleEvent
 from cluster.machine.views import JobView
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.times import time_field

@@ -1,10 +1,10 @@
 """Finds the date of a schedule for which a job sends a request."""
 
-from cluster.machine.published_event_table import EventOrigin
-from cluster.machine.schedules.ledger import TRIGGERED, Interval
-from cluster.machine.schedules.lineage import overwritten_by
+from cluster.machine.reducers.ledgers.lineage import overwritten_by
 from cluster.machine.state import State
-from cluster.machine.workflows.table import WORKFLOWS
+from cluster.machine.stored.hooks.rows import EventOrigin
+from cluster.machine.stored.schedules.rows import TRIGGERED, Interval
+from cluster.machine.stored.workflows.tables.workflows import WORKFLOWS
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.jobs.request_to_job_groups import logical_time_of

@@ -30,8 +30,11 @@ from cluster.actors.schedules.reason_texts import (
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import TIME_MS_MAX
-from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.ledger import (
+from cluster.machine.reducers.schedules.recent_history import NOT_RUN_KINDS
+from cluster.machine.reducers.schedules.views import ScheduleView, unstarted_runs
+from cluster.machine.reducers.workflows.views import failed_undos, step_statuses
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.schedules.rows import (
     MISSING,
     SUPERSEDED,
     TRIGGERED,
@@ -40,9 +43,6 @@ from cluster.machine.schedules.ledger import (
     Interval,
     by_time,
 )
-from cluster.machine.schedules.recent_history import NOT_RUN_KINDS
-from cluster.machine.schedules.views import ScheduleView, unstarted_runs
-from cluster.machine.workflows.views import failed_undos, step_statuses
 from cluster.services.access.payload_redaction import may_see_errors
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant

@@ -23,13 +23,12 @@ from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.jobs.stable_encoding import encode_stable
-from cluster.machine.schedules.commands import ScheduledWorkflow
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.workers.remembered_pools import is_or_was_served
+from cluster.machine.stored.jobs.rows import Callback, JobSpec
+from cluster.machine.stored.schedules.rows import ScheduledWorkflow
+from cluster.machine.stored.stable_encoding import encode_stable
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.machine.views import ScheduleView
-from cluster.machine.workers.remembered_pools import is_or_was_served
-from cluster.machine.workflows.commands import StepPlan
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.resource_owners import with_short_names
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant

@@ -12,9 +12,13 @@ from graphlib import CycleError, TopologicalSorter
 from cluster.actors.schedules.interval_planning import IntervalPlanner, counting_backwards
 from cluster.actors.schedules.reason_texts import name_of
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs.lifecycle import RUNNING
-from cluster.machine.schedules.commands import BACKFILL_NOMINALS_MAX
-from cluster.machine.schedules.ledger import (
+from cluster.machine.reducers.ledgers.lineage import Date, users_of
+from cluster.machine.reducers.ledgers.sent_events import recorded_event
+from cluster.machine.reducers.schedules.overlap import assured_times
+from cluster.machine.state import State
+from cluster.machine.stored.jobs.lifecycle import RUNNING
+from cluster.machine.stored.schedules.rows import (
+    BACKFILL_NOMINALS_MAX,
     UNKNOWN_EVENT,
     Input,
     Interval,
@@ -22,10 +26,6 @@ from cluster.machine.schedules.ledger import (
     by_time,
     without,
 )
-from cluster.machine.schedules.lineage import Date, users_of
-from cluster.machine.schedules.overlap import assured_times
-from cluster.machine.schedules.sent_events import recorded_event
-from cluster.machine.state import State
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.schedules.run_of_request import may_use_schedule
 from cluster.services.schedules.runs_by_date import RunPeriod, date_of_run

@@ -17,9 +17,9 @@ from typing import Any
 from cluster.actors.actor import Actor
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.schedules.side_tables import ScheduleOmissionTable
-from cluster.machine.task_declarations import declarations
-from cluster.machine.templates import templates
+from cluster.machine.reducers.tasks.views import declarations
+from cluster.machine.reducers.templates.versions import templates
+from cluster.machine.stored.schedules.tables.side_tables import ScheduleOmissionTable
 
 POLL_S = 2.0
 

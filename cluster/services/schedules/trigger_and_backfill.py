@@ -21,17 +21,17 @@ from cluster.actors.schedules.interval_planning import IntervalPlanner, counting
 from cluster.actors.schedules.reason_texts import REASONS
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
+from cluster.machine.base.command_results import BackfillStarted, ScheduleFired
 from cluster.machine.base.schedule_timing_types import Gap
-from cluster.machine.command_results import BackfillStarted, ScheduleFired
 from cluster.machine.commands import JobChanges, StartBackfill, StopBackfill, TriggerSchedule
-from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.commands import (
+from cluster.machine.reducers.schedules.overlap import CATCHUP_RUNS_MAX
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.schedules.commands import (
     CancelBackfill,
     StartDatedBackfill,
     TriggerDatedSchedule,
 )
-from cluster.machine.schedules.ledger import MISSING, TRIGGERED, Interval
-from cluster.machine.schedules.overlap import CATCHUP_RUNS_MAX
+from cluster.machine.stored.schedules.rows import MISSING, TRIGGERED, Interval
 from cluster.machine.views import BackfillView, ScheduleView
 from cluster.services.access.proposing import propose
 from cluster.services.access.queue_scope import require_queue_access

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from cluster.actors.node_parts import NodeParts
 from cluster.consensus.members.incarnation import is_incarnation_id
 from cluster.consensus.members.member_list import MemberList
-from cluster.machine.cell_split_table import splits
-from cluster.machine.imports.receipts import KEPT_MS
+from cluster.machine.reducers.imports.receipts import KEPT_MS
+from cluster.machine.reducers.splits.views import splits
 from cluster.services.access.principals import PRINCIPAL
 
 INCARNATION_DIGITS, TENANT_DIGITS, FAILOVER_DIGITS = 10, 6, 6

@@ -14,14 +14,11 @@ from msgspec.structs import asdict, replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.state import State
-from cluster.machine.task_declarations import (
-    DEFINITION_BYTES_MAX,
-    Declaration,
-    PutDeclaration,
-    row_name,
-)
+from cluster.machine.stored.tasks.commands import PutDeclaration
+from cluster.machine.stored.tasks.rows import DEFINITION_BYTES_MAX, Declaration
+from cluster.machine.stored.tasks.tables import row_name
 from cluster.services.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.services.access.queue_scope import ANY, served_queues
 from cluster.services.access.tenant_name_prefixes import with_tenant

@@ -10,13 +10,14 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.access import views as access_views
-from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR, qualified_task_name
-from cluster.machine.base import pagination as pages
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.table import LimitSubject
-from cluster.machine.task_declarations import DeleteDeclaration, row_name
+from cluster.machine.reducers import pagination as pages
+from cluster.machine.reducers.cells import directory as access_views
+from cluster.machine.stored.limits.commands import SetBreaker
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.tasks.commands import DeleteDeclaration
+from cluster.machine.stored.tasks.tables import row_name
+from cluster.machine.stored.tenants.task_names import TENANT_SEPARATOR, qualified_task_name
 from cluster.machine.views import JobFilter
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose

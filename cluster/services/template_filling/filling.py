@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Raw
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.templates import Template, TemplateVersion
+from cluster.machine.stored.templates.rows import Template, TemplateVersion
 from cluster.services.base.decoding import BodyDecoder, encode_json, escape_pointer_segment
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.parameters import BODY_BYTES_MAX

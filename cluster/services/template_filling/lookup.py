@@ -6,9 +6,11 @@ versions.
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.base.dict_with_sorted_index import YieldingSearch
-from cluster.machine.command_results import Rejected
-from cluster.machine.templates import Template, Templates, TemplateVersion, templates
+from cluster.machine.reducers.templates.versions import templates
+from cluster.machine.stored.templates.rows import Template, TemplateVersion
+from cluster.machine.stored.templates.tables import Templates
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import ProblemError, problem_from_rejection

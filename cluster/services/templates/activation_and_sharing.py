@@ -3,7 +3,8 @@
 from msgspec.structs import asdict
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.templates import ActivateTemplate, ShareTemplate, Template, TemplateVersion
+from cluster.machine.stored.templates.commands import ActivateTemplate, ShareTemplate
+from cluster.machine.stored.templates.rows import Template, TemplateVersion
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import reject_reserved_tenant
 from cluster.services.base.errors import ProblemError

@@ -8,8 +8,9 @@ from msgspec import Meta
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT, tenant_of
-from cluster.machine.access import views as access_views
-from cluster.machine.templates import Template, templates
+from cluster.machine.reducers.cells import directory as access_views
+from cluster.machine.reducers.templates.versions import templates
+from cluster.machine.stored.templates.rows import Template
 from cluster.services.access.payload_redaction import (
     HIDDEN_FIELDS,
     USER_DATA_FIELDS,

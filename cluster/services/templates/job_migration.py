@@ -15,14 +15,16 @@ from cluster.actors.payloads.tenant_key_cache import TenantsMixed, tenant_of
 from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.command_results import PerJobCodes, Rejected
-from cluster.machine.jobs.commands import HoldJobs, Remade, RemakeJobs
-from cluster.machine.jobs.description_and_metadata import decode_notes
-from cluster.machine.jobs.edit_pending_jobs import CurrentDefinition, current_definition, spec_of
-from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.jobs.links.commands import Callback, Needs
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.templates import Template, TemplateVersion
+from cluster.machine.base.command_results import PerJobCodes, Rejected
+from cluster.machine.reducers.jobs.edit_pending_jobs import (
+    CurrentDefinition,
+    current_definition,
+    spec_of,
+)
+from cluster.machine.stored.jobs.commands import HoldJobs, Remade, RemakeJobs
+from cluster.machine.stored.jobs.rows import Callback, JobSpec, KeySet, Needs
+from cluster.machine.stored.jobs.tables.notes import decode_notes
+from cluster.machine.stored.templates.rows import Template, TemplateVersion
 from cluster.machine.views import JobFilter, ScheduleView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL

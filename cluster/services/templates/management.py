@@ -5,18 +5,16 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.templates import (
-    BYTES_MAX,
+from cluster.machine.reducers.templates.versions import templates
+from cluster.machine.stored.templates.commands import (
     ActivateTemplate,
     DeleteTemplate,
     ShareTemplate,
     StoreTemplate,
     TagTemplate,
-    Template,
-    Templates,
-    TemplateVersion,
-    templates,
 )
+from cluster.machine.stored.templates.rows import Template, TemplateVersion
+from cluster.machine.stored.templates.tables import BYTES_MAX, Templates
 from cluster.services.access.named_rows import visible_name
 from cluster.services.access.payload_redaction import may_see_choices, redacted_parameter
 from cluster.services.access.principals import PRINCIPAL

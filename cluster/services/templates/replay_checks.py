@@ -1,9 +1,8 @@
 """Applies the rules of repairs to the dead letters that a template's rollback replays."""
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.jobs.commands import Remade
-from cluster.machine.jobs.dead_letters import RetryJobs
-from cluster.machine.shared_value_types import JobChanges, JobSpec
+from cluster.machine.stored.jobs.commands import Remade, RetryJobs
+from cluster.machine.stored.jobs.rows import JobChanges, JobSpec
 from cluster.services.base.errors import ProblemError
 from cluster.services.repairs.job_plans import Options, plan_job
 from cluster.services.repairs.preview import Preview

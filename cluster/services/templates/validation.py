@@ -4,7 +4,7 @@ from typing import Any
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.templates import Template, TemplateVersion
+from cluster.machine.stored.templates.rows import Template, TemplateVersion
 from cluster.services.base.decoding import encode_json, escape_pointer_segment
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.description_and_metadata import keys_and_notes_of

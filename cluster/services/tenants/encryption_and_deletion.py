@@ -10,12 +10,13 @@ from cluster.actors.payloads.encryption_envelopes import KEY_BYTES
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT, associated_data_of
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine import cells, views
-from cluster.machine.access import views as access_views
-from cluster.machine.access.payload_encryption_keys import SetPayloadKey
-from cluster.machine.access.tenants import DropTenant
+from cluster.machine import views
 from cluster.machine.commands import PurgeDead
-from cluster.machine.queue_and_task_controls import QueueSet
+from cluster.machine.reducers.cells import directory
+from cluster.machine.reducers.tenants import views as access_views
+from cluster.machine.stored.cells import tables as cells_tables
+from cluster.machine.stored.queues.rows import QueueSet
+from cluster.machine.stored.tenants.commands import DropTenant, SetPayloadKey
 from cluster.machine.views import JobFilter
 from cluster.services.access.principals import prefix_for_tenant
 from cluster.services.access.proposing import propose
@@ -116,7 +117,9 @@ async def _purge_dead_letters(node: NodeParts, tenant: str) -> None:
 
 def _require_tenant(node: NodeParts, name: str) -> None:
     state = node.raft.state
-    is_placed = cells.cell_of(state, name) != cells.HOME  # A deletion removes the placement last.
+    is_placed = (
+        directory.cell_of(state, name) != cells_tables.HOME
+    )  # A deletion removes the placement last.
     if not (is_placed or access_views.is_tenant(state, name)):
         raise ProblemError("unknown_tenant", f"no tenant is named {name}, so nothing was deleted")
 

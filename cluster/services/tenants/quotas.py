@@ -6,9 +6,12 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.access import views as access_views
-from cluster.machine.access.tenants import SetQuotas, Tenant
-from cluster.machine.limits.table import LimitSubject, SetLimit
+from cluster.machine.reducers.cells import directory
+from cluster.machine.reducers.tenants import views as tenants_views
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.tenants.commands import SetQuotas
+from cluster.machine.stored.tenants.rows import Tenant
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.quota_enforcement import (
@@ -46,8 +49,8 @@ def _tenant_view(
     state = node.raft.state
     if job_counts is None:
         job_counts = (
-            access_views.tenant_pending_count(state, name),
-            access_views.tenant_running_count(state, name),
+            tenants_views.tenant_pending_count(state, name),
+            tenants_views.tenant_running_count(state, name),
         )
     row = views.tenant(state, name)
     submissions_limit, tenant_limit = (
@@ -62,7 +65,7 @@ def _tenant_view(
         bytes_per_minute=row.bytes_max or None,
         weight=tenant_limit.weight or None,
     )
-    key = access_views.payload_keys(state).find(name)
+    key = tenants_views.payload_keys(state).find(name)
     pending, running = job_counts
     return TenantAnswer(
         name=name,
@@ -77,8 +80,8 @@ def _tenant_view(
 async def list_tenants(node: NodeParts) -> Items[TenantAnswer]:
     state = node.raft.state
     caller_tenant = PRINCIPAL.get().tenant
-    visible = [name for name in sorted(access_views.tenants(state)) if caller_tenant in ("", name)]
-    job_counts = await TimeSlicer(node.clock).run(access_views.job_counts_by_tenant(state))
+    visible = [name for name in sorted(directory.tenants(state)) if caller_tenant in ("", name)]
+    job_counts = await TimeSlicer(node.clock).run(tenants_views.job_counts_by_tenant(state))
     answers = (_tenant_view(node, name, job_counts.get(name, (0, 0))) for name in visible)
     return Items[TenantAnswer](await collect_in_slices(node, answers))
 

@@ -7,10 +7,10 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_envelopes import sharing_tenants
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.durable.step_journal import ENDED
-from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.stored.durable.rows import ENDED
+from cluster.machine.stored.jobs.rows import Callback
+from cluster.machine.stored.workflows.rows import StepPlan
 
 PAGE_JOBS = 100
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec import Struct, to_builtins
 
-from cluster.machine.undo.commands import COVERED_CHARACTERS_MAX
+from cluster.machine.stored.undo.commands import COVERED_CHARACTERS_MAX
 
 IDS_SHOWN = 5
 # The values of these filters may be personal data, which the undo log neither encrypts nor erases.

@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.machine.undo.commands import BeginUndo
-from cluster.machine.undo.log import UndoEntry
+from cluster.machine.stored.undo.commands import BeginUndo
+from cluster.machine.stored.undo.rows import UndoEntry
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.role_permissions import OPERATE_QUEUE, SUBMIT_QUEUE, RequiredPermission

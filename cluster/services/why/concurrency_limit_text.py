@@ -1,6 +1,6 @@
 """Describes the concurrency limit that holds a job back, for `why`."""
 
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck
+from cluster.machine.reducers.limits.assignment_checks import LimitCheck
 from cluster.machine.state import State
 
 

@@ -6,10 +6,10 @@ from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.durable.loose_ends import UNCOVERED, UNDOING
-from cluster.machine.durable.outlasting_jobs import unfinished_job
-from cluster.machine.jobs import lifecycle
+from cluster.machine.reducers.durable.outlasting_jobs import unfinished_job
 from cluster.machine.state import State
+from cluster.machine.stored.durable.tables.loose_ends import UNCOVERED, UNDOING
+from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.views import JobView
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.jobs.failed_undos import FailedUndo, failed_undos_about

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.workflows.job_tags import results_tag
+from cluster.machine.stored.workflows.rows import RUNNING, Workflow
 from cluster.machine.views import JobFilter, JobView
-from cluster.machine.workflows.job_tags import results_tag
-from cluster.machine.workflows.table import RUNNING, Workflow
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.jobs.lookup_and_listing import list_jobs_page
 from cluster.services.jobs.stopped_jobs import stopped_item

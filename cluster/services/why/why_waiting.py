@@ -10,25 +10,24 @@ from typing import Literal
 from cluster.actors.dispatch.queues.claims import Need
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.access.tenant_task_names import tenant_task_name
-from cluster.machine.durable.step_tokens import step_rates
-from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck
-from cluster.machine.jobs.lingering_locks import Activity, activity_of
-from cluster.machine.limits.budgets import BudgetCheck, holding_budgets
-from cluster.machine.limits.circuit_breakers import breaker_of
-from cluster.machine.limits.table import LimitSubject, is_scoped, rate_text
-from cluster.machine.locks import Lock
-from cluster.machine.queue_and_task_controls import ALL_QUEUES
+from cluster.machine.reducers.durable.step_tokens import step_rates
+from cluster.machine.reducers.gates import wait_reasons
+from cluster.machine.reducers.limits.assignment_checks import LimitCheck
+from cluster.machine.reducers.limits.budgets import BudgetCheck, holding_budgets
+from cluster.machine.reducers.locks.lingering import Activity, activity_of
+from cluster.machine.reducers.workers import views as workers_views
+from cluster.machine.reducers.workers.requirement_checker import NO_RELEASE, amount_text
+from cluster.machine.reducers.workers.views import WorkerView
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.requirements import AMOUNT_SCALE, Wants, release_of
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.limits.tables.circuit_breakers import breaker_of
+from cluster.machine.stored.limits.tables.limits import is_scoped, rate_text
+from cluster.machine.stored.locks.rows import Lock
+from cluster.machine.stored.queues.rows import ALL_QUEUES
+from cluster.machine.stored.tenants.task_names import tenant_task_name
+from cluster.machine.stored.workers.rows import WorkerRow
 from cluster.machine.views import JobView
-from cluster.machine.workers import table
-from cluster.machine.workers.job_requirements import (
-    AMOUNT_SCALE,
-    NO_RELEASE,
-    Wants,
-    amount_text,
-    release_of,
-)
 from cluster.policy.dispatch import blocking_gates
 from cluster.policy.load_shedding import HELD_PRIORITY_MIN
 from cluster.policy.queue_windows import closed_until_ms
@@ -442,7 +441,7 @@ def _no_worker(node: NodeParts, view: JobView) -> Obstacle:
     queue, name, principal = view.spec.queue, view.spec.name, PRINCIPAL.get()
     draining = worker_with_task = worker_with_queue = None
     names = set[str]()
-    for worker in table.first_workers(node.raft.state, WORKERS_SCANNED_MAX):
+    for worker in workers_views.first_workers(node.raft.state, WORKERS_SCANNED_MAX):
         spec = worker.spec
         if principal.queues and not all(map(principal.sees, spec.queues)):
             continue  # The caller may not see this worker.
@@ -487,7 +486,7 @@ def _requirement_obstacle(node: NodeParts, view: JobView) -> Obstacle | None:
         return Obstacle("no_worker", text, "operator")
     release, text = release_of(view.wants), view.unmet
     if release and not text:
-        workers = table.first_workers(node.raft.state, WORKERS_SCANNED_MAX)
+        workers = workers_views.first_workers(node.raft.state, WORKERS_SCANNED_MAX)
         if all(worker.spec.labels.get(RELEASE_LABEL) != release for worker in workers):
             text = f"{NO_RELEASE}{release} yet"
     if not text.startswith(NO_RELEASE):
@@ -500,7 +499,7 @@ def _requirement_obstacle(node: NodeParts, view: JobView) -> Obstacle | None:
     return Obstacle("no_worker", f"{text}{wait_min:g} min without such a worker it fails", "yours")
 
 
-def _worker_label(worker: table.WorkerRow | table.WorkerView) -> str:
+def _worker_label(worker: WorkerRow | WorkerView) -> str:
     return f"w{worker.id} ({worker.spec.name})"
 
 
@@ -585,7 +584,7 @@ def _explain_start(node: NodeParts, view: JobView) -> str:
         error = visible_error(view.error_message)
         notes = "".join(f" ({note})" for stored, note in STORED_ERRORS.items() if stored in error)
         return f"it never started: {error or lifecycle.STATUS[view.state]}{notes}"
-    worker = table.worker(node.raft.state, view.worker_id)
+    worker = workers_views.worker(node.raft.state, view.worker_id)
     name = f" ({worker.spec.name})" if worker is not None else ""
     queue_name = without_tenant(view.spec.queue)
     where = f"{format_worker_id(view.worker_id)}{name}, which takes queue {queue_name}"
@@ -626,7 +625,7 @@ def _requirements_text(wants: Wants) -> str:
     return f" and has {', '.join(needs)}" if needs else ""
 
 
-def _explain_late_start(node: NodeParts, view: JobView, worker: table.WorkerView | None) -> str:
+def _explain_late_start(node: NodeParts, view: JobView, worker: WorkerView | None) -> str:
     """Explains a late start: pauses and open breakers during the wait, latest first, or a worker
     that joined late. If there were none, the job waited behind other jobs."""
     state, queue, task = node.raft.state, view.spec.queue, view.spec.name

@@ -9,10 +9,10 @@ from itertools import islice
 from cluster.actors.dispatch.retry_routing import RetryRouter
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.workers.failure_streaks import Streak
+from cluster.machine.reducers.workers.requirement_checker import amount_text
+from cluster.machine.stored.workers.rows import WorkerRow
+from cluster.machine.stored.workers.tables.worker_sets import Workers
 from cluster.machine.views import JobView
-from cluster.machine.workers.job_requirements import amount_text
-from cluster.machine.workers.table import WorkerRow
-from cluster.machine.workers.worker_sets import Workers
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.times import time_field, time_text
 from quorate.wire.jobs import Obstacle

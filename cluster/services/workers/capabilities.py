@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 from msgspec import UNSET
 
-from cluster.machine.workers.capability_labels import (
+from cluster.machine.stored.workers.capability_labels import (
     CELERY_LABEL,
     PREFIX,
     PROGRESS_TIMEOUTS_LABEL,

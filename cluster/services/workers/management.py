@@ -9,10 +9,11 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
+from cluster.machine.reducers.workers import views as workers_views
+from cluster.machine.stored.jobs.requirements import release_of
+from cluster.machine.stored.workers.capability_labels import RESIZE_LABEL, own_labels
+from cluster.machine.stored.workers.commands import ResizeWorker
 from cluster.machine.views import WorkerView
-from cluster.machine.workers import table
-from cluster.machine.workers.capability_labels import RESIZE_LABEL, own_labels
-from cluster.machine.workers.job_requirements import release_of
 from cluster.projections.queue_activity import sleeping_ids, used_slots
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
@@ -134,7 +135,7 @@ async def resize_worker(node: NodeParts, worker_id: int, slots: int) -> wire.Wor
             f"worker w{worker_id} cannot be resized, because it lacks the capability `resize`. "
             "Restart it with the new number of slots",
         )
-    await propose(node, table.ResizeWorker(worker_id, slots))
+    await propose(node, ResizeWorker(worker_id, slots))
     return render_worker(node, find_worker(node, worker_id))
 
 
@@ -154,7 +155,7 @@ async def list_releases(node: NodeParts) -> ReleasesAnswer:
     principal = PRINCIPAL.get()
     by_release = dict[str, Counter[str]]()
     state, slicer = node.raft.state, TimeSlicer(node.clock)
-    for row in reversed([*table.first_workers(state, COUNT_MAX)]):
+    for row in reversed([*workers_views.first_workers(state, COUNT_MAX)]):
         await slicer.step()
         if principal.queues and not all(map(principal.sees, row.spec.queues)):
             continue

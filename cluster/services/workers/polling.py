@@ -11,10 +11,10 @@ from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.long_polls import is_stored_without_speaks
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_19
-from cluster.machine.durable.cleanup_on_cancel import is_uninterruptible
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import WorkerSpec
-from cluster.machine.workers.capability_labels import RESIZE_LABEL, TYPES_LABEL, WAKING_LABEL
+from cluster.machine.reducers.durable.cleanup_on_cancel import is_uninterruptible
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.workers.capability_labels import RESIZE_LABEL, TYPES_LABEL, WAKING_LABEL
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import require_this_cell, served_queues
 from cluster.services.access.tenant_name_prefixes import without_tenant

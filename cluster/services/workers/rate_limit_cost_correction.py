@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from cluster.actors.errors import NotLeader, Overloaded
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.command_results import Rejected, Result
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import CorrectCost
-from cluster.machine.jobs.keys.rate_limit_cost_correction import would_free_slot
+from cluster.machine.base.command_results import Rejected, Result
+from cluster.machine.reducers.limits.cost_correction import would_free_slot
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import CorrectCost
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.base.job_ids import unknown_job

@@ -6,7 +6,8 @@ from collections.abc import Iterable, Sequence
 from cluster.actors.errors import NotLeader, Overloaded
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.proposer import Proposal
-from cluster.machine.jobs.attempt_cpu_and_memory import AMOUNT_MAX, MeasureJobs
+from cluster.machine.stored.jobs.commands import MeasureJobs
+from cluster.machine.stored.jobs.rows import AMOUNT_MAX
 from cluster.raft_state import RaftState
 from quorate.wire.frames.from_worker import MeasuredItem
 from quorate.wire.workers import EndRequest

@@ -13,8 +13,8 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.insight.scaling.recommendation_service import ScalingService, pool_names
 from cluster.insight.scaling.slot_demand import SlotDemand
-from cluster.machine.workers.remembered_pools import PoolKey
-from cluster.machine.workers.table import WorkerRow
+from cluster.machine.stored.workers.rows import WorkerRow
+from cluster.machine.stored.workers.tables.remembered_pools import PoolKey
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.errors import ProblemError

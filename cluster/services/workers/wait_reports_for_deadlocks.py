@@ -11,9 +11,10 @@ from cluster.actors.workers.deadlock_detector import (
     WaitTarget,
 )
 from cluster.actors.workers.live_progress_and_logs import AwaitedJobOrLock
-from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.locks import ReleaseLock
+from cluster.machine.reducers.gates import wait_reasons
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.locks.commands import ReleaseLock
 from cluster.policy.dispatch import ExhaustedResource
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import ProblemError

@@ -16,9 +16,9 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
+from cluster.machine.reducers.workflows.which_failures_are_handled import has_implicit_rule
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.which_failures_are_handled import has_implicit_rule
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.base.decoding import decode_any_numbers, encode_json
 from quorate.wire.template_parameters import PARAM
 from quorate.wire.templates import TemplateContent

@@ -8,10 +8,14 @@ from typing import Annotated
 from msgspec import UNSET, Meta
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.workflows.item_results import BLOCK_ITEMS, ItemResult, types_by_index
-from cluster.machine.workflows.job_tags import results_tag
-from cluster.machine.workflows.step_readiness import why_outputs_are_lost
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.reducers.workflows.step_readiness import why_outputs_are_lost
+from cluster.machine.stored.workflows.job_tags import results_tag
+from cluster.machine.stored.workflows.rows import Workflow
+from cluster.machine.stored.workflows.tables.item_results import (
+    BLOCK_ITEMS,
+    ItemResult,
+    types_by_index,
+)
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.parameters import PageQuery

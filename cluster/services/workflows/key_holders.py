@@ -9,11 +9,12 @@ longer keeps the run, its application is not compared.
 
 from collections.abc import Iterable
 
-from cluster.machine.applications.assigned_contracts import lane_application
+from cluster.machine.reducers.applications.assigned_contracts import lane_application
+from cluster.machine.reducers.workflows.unique_keys import full_name, name_of_ended
+from cluster.machine.reducers.workflows.views import end_of_key
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
-from cluster.machine.workflows.unique_keys import full_name, name_of_ended
-from cluster.machine.workflows.views import end_of_key
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.base.errors import ProblemError
 
 

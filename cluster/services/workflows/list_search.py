@@ -5,9 +5,9 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.jobs.description_and_metadata import Search
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.views import WorkflowSummary
+from cluster.machine.reducers.workflows.views import WorkflowSummary
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.jobs.tables.notes import Search
 from cluster.services.access.key_namespaces import key_as_given
 from cluster.services.access.payload_redaction import visible_cause
 from cluster.services.access.tenant_name_prefixes import with_tenant

@@ -14,20 +14,25 @@ from msgspec.structs import replace
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views as job_views
-from cluster.machine.command_results import Rejected, Result, Submitted
-from cluster.machine.workflows import views
-from cluster.machine.workflows.advancing import waits_for_memory
-from cluster.machine.workflows.commands import (
+from cluster.machine.base.command_results import Rejected, Result, Submitted
+from cluster.machine.reducers.workflows import views
+from cluster.machine.reducers.workflows.advancing import waits_for_memory
+from cluster.machine.reducers.workflows.submit_pause_cancel_retry import workflow_retry_refusal
+from cluster.machine.reducers.workflows.unique_keys import has_failed_holder, holder
+from cluster.machine.reducers.workflows.views import (
+    EdgeView,
+    StepView,
+    WorkflowSummary,
+    WorkflowView,
+)
+from cluster.machine.stored.workflows.commands import (
     CancelWorkflow,
     PauseWorkflow,
     RetryWorkflow,
-    StepPlan,
     SubmitDatedWorkflow,
     SubmitWorkflow,
 )
-from cluster.machine.workflows.submit_pause_cancel_retry import workflow_retry_refusal
-from cluster.machine.workflows.unique_keys import has_failed_holder, holder
-from cluster.machine.workflows.views import EdgeView, StepView, WorkflowView
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.access.key_namespaces import key_as_given, stored_workflow_key
 from cluster.services.access.payload_redaction import visible_cause
 from cluster.services.access.principals import PRINCIPAL
@@ -283,7 +288,7 @@ async def list_workflows(node: NodeParts, query: WorkflowsQuery) -> Page[wire.Wo
 
 
 def _list_entry(
-    node: NodeParts, view: views.WorkflowSummary, query: WorkflowsQuery, search: WorkflowSearch
+    node: NodeParts, view: WorkflowSummary, query: WorkflowsQuery, search: WorkflowSearch
 ) -> wire.WorkflowSummary | None:
     """Returns a workflow's entry in the list, or None if `template` or `search` excludes it."""
     template = views.template_of(node.raft.state, view.id)
@@ -299,9 +304,7 @@ def _list_entry(
     )
 
 
-def _searched(
-    node: NodeParts, view: views.WorkflowSummary, arguments: RunArguments
-) -> SearchedWorkflow:
+def _searched(node: NodeParts, view: WorkflowSummary, arguments: RunArguments) -> SearchedWorkflow:
     state = node.raft.state
     plans = [*views.job_steps(state, view.id)]
     return SearchedWorkflow(
@@ -314,7 +317,7 @@ def _searched(
     )
 
 
-def _arguments(node: NodeParts, view: WorkflowView | views.WorkflowSummary) -> RunArguments:
+def _arguments(node: NodeParts, view: WorkflowView | WorkflowSummary) -> RunArguments:
     arguments = run_arguments(node, view.id)
     if view.logical is None:
         return arguments
@@ -449,7 +452,7 @@ def _is_visible(view: WorkflowView) -> bool:
 # -- answers -------------------------------------------------------------------------------------
 
 
-def summary_fields(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]:
+def summary_fields(view: WorkflowView | WorkflowSummary) -> dict[str, Any]:
     logical = view.logical
     return {
         "schedule_id": without_tenant(view.schedule_id) or None,

@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.stored.workflows.rows import StepPlan
 
 
 def with_constant_wait(plan: StepPlan) -> StepPlan:

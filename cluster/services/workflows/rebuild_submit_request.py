@@ -14,15 +14,14 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.jobs.description_and_metadata import NO_NOTES
-from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import (
+from cluster.machine.stored.jobs.rows import Callback, JobSpec
+from cluster.machine.stored.jobs.tables.notes import NO_NOTES
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import (
     FAILURES_REF,
     MAP_ITEM_REF,
     Edge,
     StepPlan,
-    SubmitWorkflow,
     Wait,
     parse_ref,
 )

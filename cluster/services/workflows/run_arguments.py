@@ -14,8 +14,8 @@ from msgspec import DecodeError, Raw, Struct, json
 from cluster.actors.applications.step_payloads import input_fields, named_arguments, written_payload
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
-from cluster.machine.workflows import views
-from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.reducers.workflows import views
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL
 from quorate.wire.contracts import Contract

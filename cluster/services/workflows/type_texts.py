@@ -11,7 +11,7 @@ from msgspec import DecodeError, json
 from msgspec.structs import replace
 
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.stored.workflows.rows import StepPlan
 
 _GAP = ["input"]
 

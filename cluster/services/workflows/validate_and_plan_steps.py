@@ -13,8 +13,9 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec
-from cluster.machine.workflows.commands import (
+from cluster.machine.stored.jobs.rows import PRIORITY_MAX, JobSpec
+from cluster.machine.stored.workflows.output_conditions import Condition
+from cluster.machine.stored.workflows.rows import (
     FAILURES_REF,
     MAP_ITEM_REF,
     Edge,
@@ -22,7 +23,6 @@ from cluster.machine.workflows.commands import (
     Wait,
     input_ref,
 )
-from cluster.machine.workflows.output_conditions import Condition
 from cluster.services.access.queue_scope import require_queue_access
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.errors import ProblemError, enforce_rules, require_level, require_pattern

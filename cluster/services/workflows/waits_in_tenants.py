@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
-from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.access.principals import PRINCIPAL
 
 Plans = tuple[StepPlan, ...]

@@ -11,8 +11,8 @@ from cluster.clock import Clock, GuardedClock
 from cluster.consensus import ConsensusConfig
 from cluster.history import History
 from cluster.machine.effects import Finished
-from cluster.machine.erasures.table import Erasure
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
+from cluster.machine.stored.erasures.rows import Erasure
 from cluster.node import Node
 from cluster.raft_state import RaftState
 from cluster.settings import Settings

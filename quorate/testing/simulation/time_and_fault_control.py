@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 from quorate.wire.parsing.encoded_attributes import key_without_task
 lazy from cluster.machine.effects import Effects, Finished
 

@@ -20,11 +20,12 @@ from cluster.history.hourly_and_daily_totals import (
     write_totals,
 )
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.commands import Command, RegisterWorker, RemoveWorker
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.alerts.commands import SetAlert
+from cluster.machine.stored.alerts.rows import Alert
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK, OutcomeTracker
 from quorate import Client, Scheduler, Worker
 from quorate.testing import local_node

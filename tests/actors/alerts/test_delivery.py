@@ -14,7 +14,7 @@ from cluster.actors.alerts import incident_commands as telling
 from cluster.actors.alerts import notification_worker as lanes
 from cluster.actors.alerts.notification_sender import NotDeliveredError
 from cluster.actors.alerts.notification_worker import ChannelSendQueues
-from cluster.machine.shared_value_types import RetrySpec
+from cluster.machine.stored.jobs.rows import RetrySpec
 from quorate import Client
 from quorate.testing import local_node
 from quorate.wire.frames.from_node import Assignment

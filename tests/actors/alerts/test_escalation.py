@@ -18,23 +18,17 @@ from cluster.actors.alerts.notification_formats import IncidentMessage, build_ch
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import ManualClock
 from cluster.machine import snapshot
-from cluster.machine.alerts import table
-from cluster.machine.alerts.channels import Channel, SetChannel
-from cluster.machine.alerts.table import (
-    Alert,
-    Incident,
-    SetAlert,
-    SetEscalatingAlert,
-    escalations,
-    incident_responses,
-)
-from cluster.machine.base.reducer_registry import TENANT_DELETIONS
-from cluster.machine.command_results import DONE, Rejected
+from cluster.machine.base.command_results import DONE, Rejected
 from cluster.machine.commands import CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.effects import new_effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.alerts.views import escalations, incident_responses
+from cluster.machine.reducers.registry import TENANT_DELETIONS
 from cluster.machine.state import State
+from cluster.machine.stored.alerts import tables as alerts_tables
+from cluster.machine.stored.alerts.commands import SetAlert, SetChannel, SetEscalatingAlert
+from cluster.machine.stored.alerts.rows import Alert, Channel, Incident
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.projections.outcome_counts_for_alerts import OutcomeTracker
 from quorate import Client
 from quorate.cli import main
@@ -144,7 +138,7 @@ async def test_side_rows_are_deleted_with_their_alert_incident_or_tenant(
     site.tell(SetEscalatingAlert("full", ALERT, 1, ("ops",)), SetAlert("full", ALERT))
     assert len(escalations(site.state)) == 0
     site.tell(acknowledge_command(site.state, site.incidents[0], "ann"))
-    monkeypatch.setattr(table, "OVER_MAX", 0)
+    monkeypatch.setattr(alerts_tables, "OVER_MAX", 0)
     site.tell(SetEscalatingAlert("full", ALERT, 1, ("ops",)), SetAlert("full"))
     assert len(incident_responses(site.state)) == len(escalations(site.state)) == 0
 

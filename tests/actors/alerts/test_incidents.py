@@ -10,14 +10,14 @@ from cluster.actors.alerts.conditions_and_transitions import (
     is_threshold_reached,
     next_transition,
 )
-from cluster.machine.alerts.table import Alert, AlertTransition, Incident, MoveIncident, SetAlert
 from cluster.machine.apply import apply
-from cluster.machine.command_results import DONE, Rejected
+from cluster.machine.base.command_results import DONE, Rejected
 from cluster.machine.commands import Batch, Command
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.alerts.commands import MoveIncident, SetAlert
+from cluster.machine.stored.alerts.rows import Alert, AlertTransition, Incident
+from cluster.machine.stored.jobs.rows import JobGroup, JobSpec
 
 ALERT = Alert("night", "failures", 1, "schedule", "report", quiet_ms=1_000)
 MESSAGES = JobGroup(JobSpec("quorate.notify"), [b"{}"])

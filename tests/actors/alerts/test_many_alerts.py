@@ -15,12 +15,13 @@ from cluster.actors.alerts.evaluator import (
 from cluster.actors.alerts.watched_values import AlertMeasurements
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import SystemClock
-from cluster.machine.alerts.table import OPEN_MAX, Alert, SetAlert
 from cluster.machine.commands import Command, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.alerts.commands import SetAlert
+from cluster.machine.stored.alerts.rows import Alert
+from cluster.machine.stored.alerts.tables import OPEN_MAX
+from cluster.machine.stored.jobs.rows import JobGroup, JobSpec
 from cluster.projections.outcome_counts_for_alerts import OutcomeTracker
 from tests.machine_driver import apply_batch
 

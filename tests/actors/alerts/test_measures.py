@@ -6,11 +6,11 @@ from msgspec.structs import replace
 from cluster.actors.alerts.anomaly_baselines import Baseline
 from cluster.actors.alerts.watched_values import NOTIFY, QUEUE, AlertMeasurements, format_duration
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.machine.alerts.table import Alert
 from cluster.machine.commands import RegisterWorker, SubmitJobs
-from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.alerts.rows import Alert
+from cluster.machine.stored.jobs.rows import JobGroup, JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.projections.outcome_counts_for_alerts import OutcomeStats, OutcomeTracker
 from tests.machine_driver import tell
 

@@ -9,15 +9,16 @@ import pytest
 from cluster.actors.alerts import evaluator
 from cluster.actors.alerts.watched_values import AlertMeasurements
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.machine.alerts.table import Alert
 from cluster.machine.base.feature_levels import LEVEL_18, LEVEL_19
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.assignment_limit_checks import limit_checks
-from cluster.machine.limits.table import Limit
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, SetControl
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.limits.assignment_checks import limit_checks
 from cluster.machine.state import State
-from cluster.machine.upgrade_restore_clock_commands import RaiseLevel
+from cluster.machine.stored.alerts.rows import Alert
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.rows import Limit
+from cluster.machine.stored.nodes.commands import RaiseLevel
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.queues.rows import NOTIFICATION_LANE
 from cluster.projections.outcome_counts_for_alerts import OutcomeTracker
 from quorate import Client
 from tests.actors.alerts.webhook_receiver import cluster, receiver

@@ -8,12 +8,12 @@ from cluster.actors.alerts.incident_commands import (
     deletion_commands,
     transition_commands,
 )
-from cluster.machine.alerts.channels import Channel, SetChannel
-from cluster.machine.alerts.table import Alert, AlertTransition, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.state import State
+from cluster.machine.stored.alerts.commands import SetAlert, SetChannel
+from cluster.machine.stored.alerts.rows import Alert, AlertTransition, Channel
 
 ALERT = Alert("full", "waiting", 1, "queue", "*", notify=("ops", "pager"))
 SUBJECTS = [f"q{number}" for number in range(7)]

@@ -11,8 +11,7 @@ from cluster.actors.alerts.notification_formats import (
     IncidentMessage,
     build_channel_request,
 )
-from cluster.machine.alerts.channels import Channel
-from cluster.machine.alerts.table import Alert, Incident
+from cluster.machine.stored.alerts.rows import Alert, Channel, Incident
 from quorate import Client
 from quorate.errors import ValidationError
 from quorate.testing import local_node

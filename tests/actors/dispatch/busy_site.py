@@ -10,11 +10,13 @@ from limit_mixes import grant_with_result
 
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.stored.access.commands import AddKey, OpenAccess
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 
 class Site:

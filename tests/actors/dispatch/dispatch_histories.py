@@ -11,14 +11,17 @@ from reference_dispatcher import RESERVE_AFTER_MS, Job, ReferenceDispatcher, Wor
 
 from cluster.actors.dispatch import matching, order_index, start_order
 from cluster.actors.dispatch.queues import blocked_lines, keyed_lane
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.commands import CancelJobs, JobGroup, SetLimit, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.jobs.storage.waiting_job_ranges import ids_of
-from cluster.machine.limits.table import LimitSubject, rate_of
-from cluster.machine.queue_and_task_controls import SetControl
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import ids_of
+from cluster.machine.stored.access.commands import AddKey, OpenAccess
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import AMOUNT_SCALE, Wants
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 

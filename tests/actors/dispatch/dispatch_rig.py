@@ -4,8 +4,8 @@ from actor_rig import SPEC, FakeSink, Rig
 from msgspec.structs import replace
 
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
 
 WORKER = replace(SPEC, queues=("*",))
 

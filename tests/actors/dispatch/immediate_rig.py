@@ -7,7 +7,8 @@ from actor_rig import SPEC, FakeSink, Rig
 from cluster.machine.commands import (
     JobGroup,
 )
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 
 def work(count: int = 1, name: str = "work", queue: str = "default", at: int = 0) -> JobGroup:

@@ -15,11 +15,13 @@ from random import Random
 
 from actor_rig import FakeSink, Rig
 
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.limits.table import rate_of
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.access.commands import AddKey, OpenAccess
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 MIXES = 500

@@ -8,8 +8,8 @@ from cluster.actors.dispatch.matching import Matcher
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.workers.session import Session
-from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.machine.tables import Job
 
 

@@ -10,9 +10,9 @@ from dispatch_rig import WORKER, complete, submit
 
 from cluster.actors.dispatch.sticky_routing import OVERTAKE_MS
 from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
 
 Workers = dict[int, FakeSink]
 

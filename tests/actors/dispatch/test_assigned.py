@@ -3,9 +3,9 @@
 from unittest.mock import Mock
 
 from cluster.actors.dispatch.assignment_wire_format import HOMOGENEOUS_MIN, AssignedJobs
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage.rows import JobTiming
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.jobs.storage.rows import JobTiming
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 

@@ -15,8 +15,9 @@ from cluster.actors.dispatch import dispatcher, matching
 from cluster.actors.dispatch.available_worker_index import DispatchPools
 from cluster.actors.workers.session import Session
 from cluster.machine.commands import DrainWorker, RemoveWorker
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 
 def offer(*tasks: str, queues: tuple[str, ...] = ("default",)) -> WorkerSpec:

@@ -9,13 +9,14 @@ from actor_rig import FakeSink, Rig, virtual
 from dispatch_rig import WORKER, complete, submit
 
 from cluster.actors.time.timekeeper import Timekeeper
-from cluster.machine.command_results import DONE, PerJobCodes
+from cluster.machine.base.command_results import DONE, PerJobCodes
 from cluster.machine.commands import CancelJobs, ChangeJob, SetLimit
-from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Leave, Wait
-from cluster.machine.jobs import lifecycle
-from cluster.machine.limits.table import rate_of
-from cluster.machine.published_event_table import SendEvent
-from cluster.machine.shared_value_types import JobChanges
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Await, Leave
+from cluster.machine.stored.durable.rows import Wait
+from cluster.machine.stored.hooks.commands import SendEvent
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobChanges
+from cluster.machine.stored.limits.tables.limits import rate_of
 from tests import nightly
 
 

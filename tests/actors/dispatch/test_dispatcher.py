@@ -18,8 +18,9 @@ from cluster.machine.commands import (
     SubmitJobs,
     decode_batch,
 )
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 
 async def leading(rig: Rig | None = None) -> Rig:

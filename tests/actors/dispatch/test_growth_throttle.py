@@ -14,9 +14,10 @@ from cluster.actors.storage.space_duties import RETRIES_DIVISOR, TRICKLE_SECONDS
 from cluster.actors.storage.state_sizes import measure_state
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine.commands import CancelJobs, FailJobs, JobFailure
-from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
+from cluster.machine.reducers.jobs.storage.memory_per_queue import JOB_BYTES
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.vitals import Vitals
 from tests.actors.actor_rig import SPEC, FakeSink, Rig, virtual
 

@@ -8,10 +8,13 @@ from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet, SubjectCosts
-from cluster.machine.limits.table import LimitSubject, SetLimit, rate_of
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.jobs.tables.limit_keys import SubjectCosts
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.limits.tables.limits import rate_of
 from cluster.machine.tables import Job
 
 NOW_MS = 60_000

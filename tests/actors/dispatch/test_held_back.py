@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
 
 JOBS = 1_000
 SLOTS = 20

@@ -12,7 +12,7 @@ from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals import proposer as proposer_module
 from cluster.backup.restore import prepare_restored_state
 from cluster.machine.apply import apply
-from cluster.machine.command_results import Result, Submitted
+from cluster.machine.base.command_results import Result, Submitted
 from cluster.machine.commands import (
     AssignJobs,
     AssignNew,
@@ -26,11 +26,11 @@ from cluster.machine.commands import (
     SubmitJobs,
     decode_batch,
 )
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
-from cluster.machine.jobs.single_submissions import SubmitEach
-from cluster.machine.limits.table import rate_of
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import SubmitEach, SubmitLinked
+from cluster.machine.stored.jobs.rows import Dependency, JobSpec, LinkedGroup
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 
 def submit(rig: Rig, *groups: JobGroup) -> asyncio.Future[Result]:

@@ -7,8 +7,8 @@ from actor_rig import virtual
 from busy_site import Site
 
 from cluster.machine.commands import CancelJobs, SetLimit
-from cluster.machine.limits.table import rate_of
-from cluster.machine.queue_and_task_controls import SetControl
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.stored.queues.commands import SetControl
 
 pytestmark = pytest.mark.slow
 

@@ -6,8 +6,9 @@ import pytest
 from actor_rig import Rig, virtual
 from dispatch_rig import WORKER, submit
 
-from cluster.machine.limits.table import SetLimit, rate_of
-from cluster.machine.queue_and_task_controls import SetControl
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.stored.queues.commands import SetControl
 
 
 @pytest.mark.slow

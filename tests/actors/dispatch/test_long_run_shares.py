@@ -11,7 +11,7 @@ from cluster.actors.dispatch.queues.blocked_lines import BlockedLines
 from cluster.actors.dispatch.start_order import ByAge
 from cluster.actors.dispatch.worker_resources import WorkerResources
 from cluster.machine.commands import SetLimit
-from cluster.machine.limits.table import rate_of
+from cluster.machine.stored.limits.tables.limits import rate_of
 
 pytestmark = pytest.mark.slow
 

@@ -11,12 +11,12 @@ from actor_rig import FakeSink, Rig, virtual
 
 from bench.dispatch_growth import REQUIREMENTS, SHAPES, Workload
 from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
-from cluster.machine.jobs.commands import JobPostponement, PostponeJobs
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.queue_and_task_controls import SetControl
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.capability_labels import CELERY_LABEL
-from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.stored.jobs.commands import JobPostponement, KeyJobs, PostponeJobs
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.workers.capability_labels import CELERY_LABEL
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 TASKS = tuple(f"t{n}" for n in range(20))

@@ -5,9 +5,9 @@ from ready_rig import Taker
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine.commands import Command, JobGroup, RaiseLevel, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.queue_and_task_controls import SetControl
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.queues.commands import SetControl
 from tests.machine_driver import apply_batch
 
 

@@ -11,12 +11,13 @@ from msgspec.structs import replace
 from cluster.actors.dispatch import matching
 from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.machine.commands import CancelJobs, JobGroup, SubmitJobs
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.queue_and_task_controls import SetControl
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants, meets_requirements
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import AMOUNT_SCALE, Wants, meets_requirements
+from cluster.machine.stored.jobs.rows import JobSpec, KeySet
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 HOSTS = 12
 

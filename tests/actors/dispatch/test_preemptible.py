@@ -8,11 +8,11 @@ from actor_rig import SPEC, FakeSink, Rig, virtual
 from msgspec.structs import replace
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
-from cluster.machine.command_results import Submitted
+from cluster.machine.base.command_results import Submitted
 from cluster.machine.commands import JobGroup, RemoveWorker, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import AMOUNT_SCALE, Wants
+from cluster.machine.stored.jobs.rows import JobSpec, KeySet
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 USUAL_S = {"short": 60.0, "long": 2_400.0}

@@ -11,7 +11,8 @@ from actor_rig import FakeSink, Rig, virtual
 
 from cluster.actors.dispatch import poison_job_quarantine
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.machine.tables import Job
 from tests import nightly
 

@@ -9,11 +9,11 @@ from ready_rig import Taker
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.commands import ChangeJob
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.commands import ChangeJob, KeyJobs
+from cluster.machine.stored.jobs.rows import JobChanges, JobKey, JobSpec, KeySet
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import apply_batch
 
 MINUTE_MS = 60_000

@@ -14,19 +14,21 @@ from cluster.actors.dispatch.queues.newly_ready_buffer import (
 )
 from cluster.actors.dispatch.queues.ready_queues import PRUNE_THRESHOLD_MIN, Lane, ReadyQueues
 from cluster.machine import commands as c
-from cluster.machine.command_results import Settled
+from cluster.machine.base.command_results import Settled
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyJobs, KeySet, KeyUsage
-from cluster.machine.jobs.storage import blocks
-from cluster.machine.jobs.storage.waiting_job_ranges import BlockSpan, QueueEntry
-from cluster.machine.queue_and_task_controls import SetControl
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import BlockSpan, QueueEntry
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import JobSpec, KeySet
+from cluster.machine.stored.jobs.storage import blocks
+from cluster.machine.stored.jobs.tables.limit_keys import JobKeys, KeyUsage
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.workers.commands import RemoveWorker
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.machine.tables import Job
-from cluster.machine.workers.job_requirements import Wants
-from cluster.machine.workers.table import RemoveWorker
 from tests.machine_driver import apply_batch
 
 NAMES = ("mail", "report")

@@ -7,11 +7,12 @@ from actor_rig import SPEC, Rig, virtual
 from msgspec.structs import replace
 
 from cluster.actors.dispatch.missing_release_timeout import MissingReleaseMonitor
-from cluster.machine.command_results import Submitted
+from cluster.machine.base.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import with_release
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import with_release
+from cluster.machine.stored.jobs.rows import JobSpec, KeySet
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 HOUR_S = 3600.0

@@ -9,13 +9,14 @@ from ready_rig import Taker
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine import invariants
+from cluster.machine.base.clock_correction import mark_as_computed
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.time.correct_one_timestamp import mark_as_computed
-from cluster.machine.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import apply_batch
 
 CUSTOMERS = [KeySet((JobKey("customer", name),)) for name in ("ann", "bob", "eve")]

@@ -8,9 +8,10 @@ import pytest
 from actor_rig import Rig, virtual
 from dispatch_rig import WORKER, submit
 
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.commands import CompleteJobs, JobGroup, SetLimit, SubmitJobs
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.access.commands import AddKey, OpenAccess
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.policy.dispatch.fair_sharing import FairShares
 
 

@@ -7,7 +7,7 @@ from actor_rig import Rig, virtual
 from immediate_rig import free_worker, leading, work
 
 from cluster.actors.errors import NotLeader
-from cluster.machine.command_results import Rejected, Result, Submitted
+from cluster.machine.base.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import (
     CompleteJobs,
     JobGroup,
@@ -15,9 +15,9 @@ from cluster.machine.commands import (
     SubmitJobs,
     decode_batch,
 )
-from cluster.machine.jobs.keys.limit_key_table import JobKey
-from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.stored.jobs.commands import SingleJob, SubmitEach
+from cluster.machine.stored.jobs.rows import JobKey
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 
 def single(rig: Rig, key: str, name: str = "work", fingerprint: int = 0) -> asyncio.Future[Result]:

@@ -14,13 +14,14 @@ from msgspec import to_builtins
 from cluster.actors.dispatch.assignment_wire_format import AssignedColumns, AssignedJobs
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, SubmitJobs
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import ChangeJob, HoldJobs
-from cluster.machine.jobs.storage import waiting_job_ranges
-from cluster.machine.jobs.storage.waiting_job_ranges import TakenJobs, concat_jobs
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
+from cluster.machine.reducers.jobs.storage import waiting_job_ranges
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import TakenJobs, concat_jobs
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import ChangeJob, HoldJobs
+from cluster.machine.stored.jobs.rows import JobChanges, JobSpec
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 from tests import nightly
 

@@ -11,10 +11,8 @@ from actor_rig import Rig, virtual
 from cluster.actors.history.recorder import HistoryRecorder
 from cluster.history import History, HistoryError, ScheduleEventRecord
 from cluster.machine import views
-from cluster.machine.access.tenants import DropTenant
-from cluster.machine.audit.trail import Signed
+from cluster.machine.base.command_results import CreatedId, PerJobCodes
 from cluster.machine.base.feature_levels import LEVEL_15
-from cluster.machine.command_results import CreatedId, PerJobCodes
 from cluster.machine.commands import (
     CancelJobs,
     JobGroup,
@@ -24,11 +22,13 @@ from cluster.machine.commands import (
     TriggerSchedule,
 )
 from cluster.machine.effects import UNDONE_ERROR_TYPE, Finished
-from cluster.machine.erasures.table import Erasure
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.audit.commands import Signed
+from cluster.machine.stored.erasures.rows import Erasure
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.tenants.commands import DropTenant
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
 
 
 class Recorder:

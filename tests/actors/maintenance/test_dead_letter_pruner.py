@@ -16,7 +16,8 @@ from cluster.actors.maintenance.dead_letter_pruner import (
 )
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import PurgeDead
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 
 async def bury(rig: Rig, queue: str, count: int) -> list[int]:

@@ -24,7 +24,7 @@ from cluster.machine.feature_level_support import (
     LevelSupport,
 )
 from cluster.machine.state import State
-from cluster.machine.templates import TagTemplate
+from cluster.machine.stored.templates.commands import TagTemplate
 
 DELAY_S = 100.0
 OLD_LEVEL = OLDEST_SERVED_LEVEL

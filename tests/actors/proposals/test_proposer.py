@@ -8,7 +8,7 @@ from actor_rig import Rig, virtual
 from cluster.actors.errors import DiskFull, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals import proposer as proposer_module
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome, Role
-from cluster.machine.command_results import PerJobCodes, Rejected, Submitted
+from cluster.machine.base.command_results import PerJobCodes, Rejected, Submitted
 from cluster.machine.commands import (
     Batch,
     CancelJobs,
@@ -18,7 +18,7 @@ from cluster.machine.commands import (
     decode_batch,
     encode_batch,
 )
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
 
 
 def submission(count: int) -> SubmitJobs:

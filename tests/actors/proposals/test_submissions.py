@@ -9,9 +9,9 @@ from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals import submission_merging as submissions_module
 from cluster.actors.proposals.submission_merging import SubmissionBatcher, is_mergeable
 from cluster.consensus import Role
-from cluster.machine.command_results import Submitted
+from cluster.machine.base.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs, decode_batch
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
 
 MAIL, WORK = JobSpec("mail"), JobSpec("work")
 

@@ -11,7 +11,7 @@ from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.commands import AssignRun, FireSchedule, PutSchedule
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
 
 EVERY_MS = 60_000
 

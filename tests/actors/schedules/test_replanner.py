@@ -16,7 +16,7 @@ from cluster.machine.commands import (
     SetReleases,
     SetTimeBack,
 )
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.policy.timing import TIMING_VERSIONS
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000

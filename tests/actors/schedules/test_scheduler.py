@@ -11,10 +11,11 @@ from cluster.actors.proposals import proposer as proposer_module
 from cluster.actors.schedules import scheduler as scheduler_module
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.time.timekeeper import Timekeeper
-from cluster.machine.access.tenants import SetQuotas, Tenant
 from cluster.machine.base.schedule_timing_types import MissedRange, TimeSpan, TimingPlan, Trigger
 from cluster.machine.commands import CancelJobs, FireSchedule, PutSchedule, decode_batch
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.tenants.commands import SetQuotas
+from cluster.machine.stored.tenants.rows import Tenant
 from cluster.policy.timing import TimingError
 
 HOUR_MS = 3_600_000

@@ -8,20 +8,23 @@ import pytest
 
 from cluster.actors.payloads.command_encryption import _SEAL_METHODS
 from cluster.actors.payloads.encryption_envelopes import TenantCipher, decrypt_envelopes
-from cluster.machine.alerts.channels import SetChannel
-from cluster.machine.alerts.table import AcknowledgeIncident, EscalateIncident, MoveIncident
-from cluster.machine.applications.resource_type import StoreVersion
-from cluster.machine.checkins import HearCheckin, PutCheckin
 from cluster.machine.commands import Command
-from cluster.machine.durable.questions import AnswerQuestion, TellQuestion
-from cluster.machine.durable.step_journal import AdvanceFunctions
-from cluster.machine.event_rules import PutRule
-from cluster.machine.imports.commands import ImportLost, ImportSignals
-from cluster.machine.incoming_webhooks import PutHook
-from cluster.machine.jobs.description_and_metadata import NoteJobs
-from cluster.machine.task_declarations import PutDeclaration
-from cluster.machine.templates import StoreTemplate
-from cluster.machine.workflows.commands import LimitFanOuts
+from cluster.machine.stored.alerts.commands import (
+    AcknowledgeIncident,
+    EscalateIncident,
+    HearCheckin,
+    MoveIncident,
+    PutCheckin,
+    SetChannel,
+)
+from cluster.machine.stored.applications.commands import StoreVersion
+from cluster.machine.stored.durable.commands import AdvanceFunctions, AnswerQuestion, TellQuestion
+from cluster.machine.stored.hooks.commands import PutHook, PutRule
+from cluster.machine.stored.imports.commands import ImportLost, ImportSignals
+from cluster.machine.stored.jobs.commands import NoteJobs
+from cluster.machine.stored.tasks.commands import PutDeclaration
+from cluster.machine.stored.templates.commands import StoreTemplate
+from cluster.machine.stored.workflows.commands import LimitFanOuts
 
 SAYING = {
     "payload", "payloads", "output", "outputs", "log", "logs", "error_message", "states", "texts",

@@ -6,7 +6,7 @@ from actor_rig import LATENCY_S, Rig, virtual
 
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.commands import decode_batch
-from cluster.machine.time.replicated_timers import KEYS, TimerGroup
+from cluster.machine.stored.time.replicated_timers import KEYS, TimerGroup
 
 HOUR_MS = 3_600_000
 

@@ -16,7 +16,8 @@ from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.effects import Effects
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 TROUBLES = ("flaky", "bad_inputs", "outage", "busy_peer")

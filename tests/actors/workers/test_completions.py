@@ -9,7 +9,7 @@ from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.workers import completion_merging as completions_module
 from cluster.actors.workers.completion_merging import CompletionReport
 from cluster.consensus import Role
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.commands import CompleteJobs, CompleteMany
 
 

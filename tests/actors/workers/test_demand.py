@@ -5,8 +5,8 @@ import asyncio
 from bench.micro.leader import Leader
 from cluster.insight.scaling.slot_demand import count_waiting
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.commands import KeyColumns
+from cluster.machine.stored.jobs.rows import JobSpec
 
 
 async def test_counting_yields_after_the_keys_of_each_lane() -> None:

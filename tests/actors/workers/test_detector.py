@@ -14,7 +14,7 @@ from cluster.actors.workers.failure_detector import LOSSES_PER_BATCH, STALL_MS
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import REPORT_GRACE_MS
 from cluster.actors.workers.session import Session
-from cluster.machine.command_results import Registered
+from cluster.machine.base.command_results import Registered
 from cluster.machine.commands import (
     CancelJobs,
     FailJobs,
@@ -23,10 +23,10 @@ from cluster.machine.commands import (
     RemoveWorker,
     decode_batch,
 )
-from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.overlap import STOP_GRACE_MS
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
+from cluster.machine.reducers.schedules.overlap import STOP_GRACE_MS
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.time.replicated_timers import OVERDUE_GRACE_MS
 
 SLACK_S = 0.3  # a round of the detector and a commit
 

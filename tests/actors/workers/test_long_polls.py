@@ -12,10 +12,10 @@ from cluster.actors.workers.long_polls import PollingWorkers, PollResponse
 from cluster.consensus import Role
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.commands import CancelJobs, JobChanges, PutSchedule, TriggerSchedule
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
-from cluster.machine.workers.capability_labels import LACKS_ALL_REPORTS, WAKING_LABEL
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.time.replicated_timers import OVERDUE_GRACE_MS
+from cluster.machine.stored.workers.capability_labels import LACKS_ALL_REPORTS, WAKING_LABEL
 
 POLLING = replace(SPEC, protocol="poll")
 TTL_S = TTL_MS / 1000

@@ -14,9 +14,10 @@ from cluster.actors.workers.connection_types import AttemptError
 from cluster.insight.scaling.slot_demand import count_waiting
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import CancelJobs, JobGroup, SetLimit, SubmitJobs
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import AMOUNT_SCALE, Wants
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 LANE = "default", "work"
 NEVER_MS = 10**8

@@ -24,9 +24,9 @@ from cluster.machine.commands import (
     RemoveWorker,
     TriggerSchedule,
 )
-from cluster.machine.jobs import lifecycle
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobSpec, RetrySpec
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec, RetrySpec
+from cluster.machine.stored.limits.commands import SetLimit
 
 
 async def leading() -> Rig:

@@ -11,10 +11,15 @@ from cluster.api.auth.api_keys_from_unapplied_log import changes_in, with_change
 from cluster.api.http.forwarding import ForwardingMiddleware
 from cluster.api.nodes import raft_log_stream
 from cluster.consensus import read_only_views
-from cluster.machine import cells, views
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
-from cluster.machine.audit.trail import Signed
+from cluster.machine import views
 from cluster.machine.commands import encode_entry
+from cluster.machine.reducers.cells import directory
+from cluster.machine.stored.access.commands import AddKey, OpenAccess
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.audit.commands import Signed
+from cluster.machine.stored.cells import tables as cells_tables
+from cluster.machine.stored.cells.commands import CopyDirectory, JoinCells
+from cluster.machine.stored.cells.rows import Cell
 from cluster.services.access.principals import Keyring, new_secret
 
 SECRET = new_secret("0")
@@ -102,15 +107,13 @@ async def test_unapplied_entries_count_only_if_the_state_machine_would_accept_th
 
 
 async def test_a_cell_has_the_unapplied_keys_that_it_copied_from_home(api: Api) -> None:
-    joined = cells.JoinCells(
-        cell=cells.Cell("c2", 1), home=cells.Cell(cells.HOME, 0), node_secret=NODE_SECRET
-    )
-    commands = [joined, cells.CopyDirectory(keys=(ADMIN,))]
+    joined = JoinCells(cell=Cell("c2", 1), home=Cell(cells_tables.HOME, 0), node_secret=NODE_SECRET)
+    commands = [joined, CopyDirectory(keys=(ADMIN,))]
     keyring = keyring_after(api, encode_entry(2, NOW_MS, commands, 0))
     who = keyring.principal_for(f"{SECRET.text}@c2")
     assert who is not None and who.role == "admin" and not who.is_foreign
     assert not keyring.guest().rights
-    assert cells.identity(api.node.raft.state) is None
+    assert directory.identity(api.node.raft.state) is None
 
 
 async def test_a_read_that_began_on_an_empty_node_is_withheld_if_the_keys_arrive_meanwhile(

@@ -11,8 +11,8 @@ from api_fakes import Api, serving
 from cluster.api.auth import auth_middleware
 from cluster.api.dashboard import job_count_event_stream
 from cluster.api.http.route_table import TABLE
-from cluster.machine.access.api_keys import Role
 from cluster.services.access.role_permissions import ROLES, RequiredPermission
+from quorate.wire.api_keys import Role
 
 HIDDEN = "a secret payload"
 NEEDS = {f"{row.method} {row.path}": row.need for row in TABLE}

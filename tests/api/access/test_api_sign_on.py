@@ -25,7 +25,8 @@ from quorate.testing import free_port
 pytest.importorskip("joserfc", reason="needs pip install --group oidc")
 
 from cluster.api.auth import auth_middleware
-from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
+from cluster.machine.stored.access.commands import SetSignOn
+from cluster.machine.stored.access.rows import Grant, SignOn
 from cluster.services.access.oidc_token_verification import Issuers
 from tests.api.access.fake_issuer import GRANTS, NOW_S, SECRET, Issuer
 

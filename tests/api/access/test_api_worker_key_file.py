@@ -7,7 +7,7 @@ import pytest
 from api_fakes import Api, serving
 
 from cluster.api.auth.auth_middleware import AUTH_MIDDLEWARE
-from cluster.machine.access.key_activity import REVOKED_RETENTION_MS
+from cluster.machine.stored.access.tables import REVOKED_RETENTION_MS
 from cluster.services.access.bootstrap_admin_key import (
     WORKER_KEY_SETTING,
     add_worker_key,

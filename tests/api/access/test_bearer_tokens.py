@@ -16,8 +16,9 @@ from api_fakes import Api
 pytest.importorskip("joserfc", reason="needs pip install --group oidc")
 
 from cluster.api.auth.api_keys_from_unapplied_log import AccessLogEntry, with_changes
-from cluster.machine.access.tenants import DropTenant
-from cluster.machine.access.trusted_sso_issuers import SetSignOn, SignOn
+from cluster.machine.stored.access.commands import SetSignOn
+from cluster.machine.stored.access.rows import SignOn
+from cluster.machine.stored.tenants.commands import DropTenant
 from cluster.services.access.bearer_tokens import BearerTokens
 from cluster.services.access.oidc_token_verification import AGAIN_SECONDS, FRESH_SECONDS
 from quorate import Client, QuorateError

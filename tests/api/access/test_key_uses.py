@@ -9,8 +9,9 @@ from tenants_rig import Headers, Tenants
 
 from cluster.api.auth.key_use_reporting import PATH, REPORT_INTERVAL_S
 from cluster.api.http.caller_address import CALLER_HEADER, _signed
-from cluster.machine.access import key_activity
-from cluster.machine.access.key_activity import LastUses, RevokedKeys, StoreKeyUses
+from cluster.machine.stored.access import tables as access_tables
+from cluster.machine.stored.access.commands import StoreKeyUses
+from cluster.machine.stored.access.tables import LastUses, RevokedKeys
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -134,8 +135,8 @@ async def test_wrong_keys_grow_no_table(api: Api, tenants: Tenants) -> None:
 async def test_a_tenant_cannot_push_out_the_revoked_keys_of_another(
     api: Api, tenants: Tenants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(key_activity, "REVOKED_MAX", 3)
-    monkeypatch.setattr(key_activity, "REVOKED_SHARE", 1)
+    monkeypatch.setattr(access_tables, "REVOKED_MAX", 3)
+    monkeypatch.setattr(access_tables, "REVOKED_SHARE", 1)
     makers = ["red"] * 4 + ["blue"] + ["red"] * 2
     keys = [await tenants.key(maker, role="viewer") for maker in makers]
     for key in keys:

@@ -8,7 +8,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from api_fakes import until
 
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 WAITING = {
     "a job": b"GET /v1/jobs/1?wait=300 HTTP/1.1\r\nHost: here\r\n\r\n",

@@ -5,7 +5,7 @@ import pytest
 from cluster.actors.errors import Overloaded
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine import views
-from cluster.machine.undo.commands import BeginUndo
+from cluster.machine.stored.undo.commands import BeginUndo
 from cluster.services.bulk import cancel_retry_status
 from cluster.services.jobs import bulk_selection, submission
 

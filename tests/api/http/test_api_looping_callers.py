@@ -14,7 +14,7 @@ from cluster.actors.errors import NotLeader
 from cluster.actors.proposals.looping_callers import CALLERS_MAX, POINTS_LOST, POINTS_NEEDED
 from cluster.actors.proposals.proposer import TIMER_MIN_S
 from cluster.machine.commands import PauseSchedule, decode_batch
-from cluster.machine.jobs.single_submissions import SubmitEach
+from cluster.machine.stored.jobs.commands import SubmitEach
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from cluster.api.fast_connections import fast_connection_acceptor, fast_result_w
 from cluster.api.fast_connections import validated_options_cache as one
 from cluster.api.fast_connections.new_job_answer import NewJobAnswers
 from cluster.machine.commands import AssignJobs, RegisterWorker, RemoveWorker
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.services.jobs.lookup_and_listing import find_and_describe_job, public_id_of
 from quorate import Client
 

@@ -14,9 +14,9 @@ from cluster.api.http import forwarding
 from cluster.api.http.errors import KINDS
 from cluster.api.http.route_table import TABLE
 from cluster.consensus import ProposalOutcome
-from cluster.machine.alerts.channels import SetChannel
-from cluster.machine.calendars import DeleteCalendar
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.stored.alerts.commands import SetChannel
+from cluster.machine.stored.schedules.commands import DeleteCalendar
 from cluster.services.base.decoding import BodyDecoder, pointer_and_message
 from cluster.services.base.errors import (
     REJECTED,

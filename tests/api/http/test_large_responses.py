@@ -7,7 +7,8 @@ from aiohttp.http_writer import StreamWriter
 from api_fakes import Api
 
 from cluster.api.http.large_responses import HOLD_SECONDS_MAX, MEMORY_DIVISOR, LargeResponses
-from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Save
+from cluster.machine.stored.durable.rows import COMPLETED, Record
 
 SIZE, CLIENTS = 100_000, 5
 TEXT = "x" * SIZE

@@ -10,7 +10,7 @@ import pytest
 from cluster.actors.workers import stream_chunks as pieces
 from cluster.api.jobs import progress
 from cluster.machine.commands import ReleaseJobs
-from cluster.machine.jobs import streamed_jobs
+from cluster.machine.stored.jobs.tables import streamed_jobs
 from quorate.wire.frames.from_worker import PiecesItem
 
 

@@ -25,7 +25,7 @@ from cluster.history import History
 from cluster.history.transfer.gaps import HistoryGap
 from cluster.machine import snapshot
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
 from cluster.vitals.budgets import DiskUse
 from quorate import Client, QuorateError
 from quorate.cli import main as quorate

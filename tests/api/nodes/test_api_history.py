@@ -24,7 +24,7 @@ from cluster.api.nodes.peer_history_client import HISTORY_PATH, TRANSFER_PATH, P
 from cluster.history import HistoryError
 from cluster.history.transfer.gaps import LogCursor
 from cluster.history.transfer.transfer_message import DIGEST_BYTES, TransferCodec
-from cluster.machine.durable.step_journal import Function, Record
+from cluster.machine.stored.durable.rows import Function, Record
 
 STALE = "/v1/jobs?consistency=stale"
 

@@ -14,7 +14,7 @@ from cluster.actors.workers.connection_types import AttemptError
 from cluster.history.record_types import row_bytes
 from cluster.machine import views
 from cluster.machine.effects import Finished
-from cluster.machine.jobs.lifecycle import CANCELLED
+from cluster.machine.stored.jobs.lifecycle import CANCELLED
 from cluster.services.access.proposing import propose
 from cluster.services.jobs import replay_payload_patch
 from cluster.state_memory.spilling import RESIDENT_BYTES, Spiller

@@ -17,7 +17,7 @@ from cluster.api.fast_connections.fast_result_waits import JobLongPolls
 from cluster.api.http.minimal_http import WaitRequest
 from cluster.api.workers.stream_websocket import KEYRING
 from cluster.machine.commands import CompleteJobs, decode_batch
-from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
+from cluster.machine.stored.jobs.commands import MeasureJobs
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,8 @@ import pytest
 
 from cluster.api.fast_connections import fast_submission
 from cluster.cells import shard_routes
-from cluster.machine.shards import ShardChanges, shard_map
+from cluster.machine.reducers.shards.shard_map import shard_map
+from cluster.machine.stored.shards.tables import ShardChanges
 from cluster.services.jobs import submission as job_submission
 from quorate import ByKey, Conflict, QuorateError, Worker
 from quorate.cli.command_line import run

@@ -12,7 +12,7 @@ from types import ModuleType
 
 import pytest
 
-from cluster.machine.shards import shard_map
+from cluster.machine.reducers.shards.shard_map import shard_map
 from quorate import Worker
 from quorate.cli.command_line import run
 from quorate.outbox import Relay

@@ -20,7 +20,7 @@ import pytest
 
 from chaos.sim.harness import Simulation, run_simulation, shut_down, simulated_cluster
 from cluster.machine import invariants
-from cluster.machine.shards import shard_map
+from cluster.machine.reducers.shards.shard_map import shard_map
 from cluster.services.jobs import moving_keys
 from cluster.services.jobs.shard_placement import Shards
 from quorate import (

@@ -10,10 +10,12 @@ from cluster.history import History
 from cluster.history.transfer.gaps import LogCursor
 from cluster.history.transfer.transfer_message import TransferCodec
 from cluster.machine import snapshot
-from cluster.machine.erasures import table
-from cluster.machine.erasures.table import Erasure, erasures, pack_ids
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from cluster.machine.reducers.erasures.views import erasures
 from cluster.machine.state import State
+from cluster.machine.stored.erasures import tables as erasures_tables
+from cluster.machine.stored.erasures.rows import Erasure
+from cluster.machine.stored.erasures.tables import pack_ids
 from tests.history.history_rig import job, lot, tidy
 
 NOW_MS = 1_800_000_000_000
@@ -96,7 +98,7 @@ async def test_a_damaged_chunk_is_set_aside_instead_of_skipped(tmp_path: Path) -
 async def test_only_a_new_history_may_miss_evicted_erasures(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(table, "ROWS_MAX", 1)
+    monkeypatch.setattr(erasures_tables, "ROWS_MAX", 1)
     old = await filled(tmp_path / "old")
     new = History.open(tmp_path / "new", 0)
     for history in (old, new):

@@ -24,8 +24,9 @@ from cluster.machine.commands import (
     SubmitJobs,
 )
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import apply_batch
 
 NOW_MS = 20_000 * DAY_MS

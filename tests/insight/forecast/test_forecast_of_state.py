@@ -21,16 +21,19 @@ from cluster.machine.commands import (
     RegisterWorker,
     SubmitJobs,
 )
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJobs, KeySet
-from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
-from cluster.machine.limits.budget_tables import Account, BudgetPeriod, OpenBudgetPeriod
-from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.table import Budget, Limit, SetLimit, rate_of
-from cluster.machine.queue_and_task_controls import SetControl
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.task_declarations import Declaration, LimitScope, PutDeclaration
-from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
+from cluster.machine.stored.jobs.commands import KeyColumns, KeyJobs, SubmitLinked
+from cluster.machine.stored.jobs.rows import Dependency, JobKey, JobSpec, KeySet, LinkedGroup
+from cluster.machine.stored.limits.commands import OpenBudgetPeriod, SetBreaker, SetLimit
+from cluster.machine.stored.limits.rows import Budget, Limit
+from cluster.machine.stored.limits.tables.budgets import Account, BudgetPeriod
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.tasks.commands import PutDeclaration
+from cluster.machine.stored.tasks.rows import Declaration, LimitScope
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan
 from tests.insight.forecast.forecast_rig import NOW_MS, PAST, RUN_MS, jobs, state_of, stored, tell
 
 

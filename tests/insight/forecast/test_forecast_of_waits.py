@@ -40,11 +40,13 @@ from cluster.machine.commands import (
     TriggerSchedule,
 )
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.queue_and_task_controls import QueueSet
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.queues.rows import QueueSet
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan
 from quorate.wire.parsing.encoded_attributes import caller_as_creator, creator_tags
 from tests.insight.forecast.forecast_rig import NOW_MS, stored
 from tests.machine_driver import apply_batch

@@ -7,7 +7,6 @@ import msgspec
 
 from cluster.backup.log_archive import LogArchiveWriter
 from cluster.machine.apply import apply
-from cluster.machine.audit.trail import Signed
 from cluster.machine.commands import (
     Batch,
     JobGroup,
@@ -17,8 +16,10 @@ from cluster.machine.commands import (
     encode_batch,
 )
 from cluster.machine.feature_level_support import LEVEL_10
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.audit.commands import Signed
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.backup.backup_rig import write_backup
 
 START_MS = 1_764_597_600_000  # 2025-12-01T14:00:00Z

@@ -9,18 +9,20 @@ from past_rig import START_MS, keep, limited, signed, submitted
 
 from cluster.insight.replay.__main__ import main
 from cluster.insight.replay.bisect import ACTIONS_MAX
-from cluster.machine.access.tenant_task_names import qualified_task_name
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.commands import CancelJobs
-from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.limits.table import NO_RATE, SetLimit, rate_of
-from cluster.machine.queue_and_task_controls import SetControl
-from cluster.machine.schedules.commands import PutSchedule, TriggerSchedule
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.templates import StoreTemplate
-from cluster.machine.undo.commands import BeginUndo, Undo
-from cluster.machine.workers.table import RegisterWorker, RemoveWorker
+from cluster.machine.stored.jobs.commands import CancelJobs, KeyColumns
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.limits.rows import NO_RATE
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.schedules.commands import PutSchedule, TriggerSchedule
+from cluster.machine.stored.templates.commands import StoreTemplate
+from cluster.machine.stored.tenants.task_names import qualified_task_name
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.workers.commands import RegisterWorker, RemoveWorker
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.cli import main as command_line
 from quorate.cli.bisect_and_incident import show_bisect
 from quorate.clients.client import Client

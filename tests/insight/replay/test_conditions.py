@@ -7,9 +7,10 @@ from cluster.insight.replay.condition_language import ConditionError, parse_cond
 from cluster.machine.apply import apply
 from cluster.machine.commands import AssignJobs, Batch, FailJobs, JobFailure, RegisterWorker
 from cluster.machine.feature_level_support import LEVEL_10
-from cluster.machine.queue_and_task_controls import ALL_QUEUES, SetControl
-from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.queues.rows import ALL_QUEUES
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 
 def state_with(*commands: object, seconds: int = 0) -> State:

@@ -10,8 +10,8 @@ from past_rig import START_MS, keep, limited, signed, submitted
 from cluster.insight.replay.__main__ import main
 from cluster.insight.replay.anonymize_log import Pseudonymizer
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.queue_and_task_controls import SetControl
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.queues.commands import SetControl
 from quorate.cli import main as quorate
 from quorate.testing import check_incident
 

@@ -19,11 +19,11 @@ from cluster.insight.replay.__main__ import main
 from cluster.insight.replay.recorded_log import open_recorded_log
 from cluster.insight.replay.upgrade_rehearsal import rehearse
 from cluster.machine.apply import Strictness
-from cluster.machine.base.reducer_registry import REDUCERS
-from cluster.machine.command_results import Rejected, Result
+from cluster.machine.base.command_results import Rejected, Result
 from cluster.machine.commands import SetLimit, SubmitJobs
 from cluster.machine.effects import Effects
-from cluster.machine.limits.table import set_limit
+from cluster.machine.reducers.limits.changes import set_limit
+from cluster.machine.reducers.registry import REDUCERS
 from cluster.machine.state import State
 from quorate.cli import main as quorate
 from quorate.cli import upgrade_rehearsal

@@ -7,29 +7,49 @@ from msgspec.structs import replace
 
 from cluster.machine import commands as c
 from cluster.machine import snapshot
-from cluster.machine.access import api_keys, tenant_records
-from cluster.machine.access.api_keys import EXPIRED_KEY_RETENTION_MS, Key, Role
-from cluster.machine.access.payload_encryption_keys import SetPayloadKey
-from cluster.machine.access.secrets import SetSecret
-from cluster.machine.access.tenant_records import TenantRecord
-from cluster.machine.access.tenants import CopyTenants, DropTenant, SetQuotas, Tenant
-from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
-from cluster.machine.access.views import has_tenants, is_tenant
-from cluster.machine.alerts.channels import Channel, SetChannel
-from cluster.machine.alerts.table import Alert, SetAlert
+from cluster.machine.base.command_results import DONE, Rejected
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
-from cluster.machine.cells import PlaceTenant, PutCell
-from cluster.machine.command_results import DONE, Rejected
-from cluster.machine.durable.streamed_calls import StreamedCall, StreamedCalls, StreamingCaller
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_6, LEVEL_11, LEVEL_12
-from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.table import Rate, SetLimit
-from cluster.machine.locks import AcquireLock, ReleaseLock, SizeLock
-from cluster.machine.published_event_table import SendEvent
-from cluster.machine.queue_and_task_controls import SetControl
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.tenants import records as tenants_records
+from cluster.machine.reducers.tenants.views import has_tenants, is_tenant
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import CancelWorkflow, StepPlan, SubmitWorkflow
+from cluster.machine.stored.access import rows as access_rows
+from cluster.machine.stored.access.commands import (
+    AddKey,
+    EndGrace,
+    OpenAccess,
+    RevokeKey,
+    RotateKey,
+    SetSecret,
+    SetSignOn,
+)
+from cluster.machine.stored.access.rows import Grant, Key, SignOn
+from cluster.machine.stored.access.tables import EXPIRED_KEY_RETENTION_MS
+from cluster.machine.stored.alerts.commands import SetAlert, SetChannel
+from cluster.machine.stored.alerts.rows import Alert, Channel
+from cluster.machine.stored.cells.commands import PlaceTenant, PutCell
+from cluster.machine.stored.durable.tables.streamed_calls import (
+    StreamedCall,
+    StreamedCalls,
+    StreamingCaller,
+)
+from cluster.machine.stored.hooks.commands import SendEvent
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.commands import SetBreaker, SetLimit
+from cluster.machine.stored.limits.rows import Rate
+from cluster.machine.stored.locks.commands import AcquireLock, ReleaseLock, SizeLock
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.tenants import tables as tenants_tables
+from cluster.machine.stored.tenants.commands import (
+    CopyTenants,
+    DropTenant,
+    SetPayloadKey,
+    SetQuotas,
+)
+from cluster.machine.stored.tenants.rows import Tenant, TenantRecord
+from cluster.machine.stored.workflows.commands import CancelWorkflow, SubmitWorkflow
+from cluster.machine.stored.workflows.rows import StepPlan
+from quorate.wire.api_keys import Role
 from tests.machine_driver import tell
 
 
@@ -39,7 +59,7 @@ def key(key_id: str, role: Role = "viewer", expires_ms: int = 0) -> Key:
 
 def opened(level: int = LEVEL_6) -> State:
     state = State()
-    first = api_keys.OpenAccess(key("k1", "admin"), b"nodes")
+    first = OpenAccess(key("k1", "admin"), b"nodes")
     assert tell(state, c.RaiseLevel(level), first) == [DONE, DONE]
     return state
 
@@ -47,22 +67,24 @@ def opened(level: int = LEVEL_6) -> State:
 def test_access_control_is_enabled_once_and_with_a_permanent_admin_key() -> None:
     state = State()
     tell(state, c.RaiseLevel(LEVEL_6))
-    assert tell(state, api_keys.AddKey(key("k1"))) == [Rejected.UNKNOWN_KEY]
-    passing = api_keys.OpenAccess(key("k1", "admin", expires_ms=99), b"nodes")
-    assert tell(state, passing, api_keys.EndGrace()) == [Rejected.LAST_ADMIN, Rejected.UNKNOWN_KEY]
+    assert tell(state, AddKey(key("k1"))) == [Rejected.UNKNOWN_KEY]
+    passing = OpenAccess(key("k1", "admin", expires_ms=99), b"nodes")
+    assert tell(state, passing, EndGrace()) == [Rejected.LAST_ADMIN, Rejected.UNKNOWN_KEY]
     assert not state.tables.access.opening
     state = opened()
-    assert tell(state, api_keys.OpenAccess(key("k2", "admin"), b"other")) == [Rejected.CONFLICT]
+    assert tell(state, OpenAccess(key("k2", "admin"), b"other")) == [Rejected.CONFLICT]
     assert len(state.tables.keys) == 1
 
 
 def test_the_last_permanent_admin_key_cannot_be_revoked() -> None:
     state = opened()
-    tell(state, api_keys.AddKey(key("k2", "admin", expires_ms=1 << 50)), api_keys.AddKey(key("k3")))
-    assert tell(
-        state, api_keys.RevokeKey("k1"), api_keys.RevokeKey("k3"), api_keys.RevokeKey("k3")
-    ) == [Rejected.LAST_ADMIN, DONE, Rejected.UNKNOWN_KEY]
-    assert tell(state, api_keys.AddKey(key("k4", "admin")), api_keys.RevokeKey("k1")) == [
+    tell(state, AddKey(key("k2", "admin", expires_ms=1 << 50)), AddKey(key("k3")))
+    assert tell(state, RevokeKey("k1"), RevokeKey("k3"), RevokeKey("k3")) == [
+        Rejected.LAST_ADMIN,
+        DONE,
+        Rejected.UNKNOWN_KEY,
+    ]
+    assert tell(state, AddKey(key("k4", "admin")), RevokeKey("k1")) == [
         DONE,
         DONE,
     ]
@@ -71,7 +93,7 @@ def test_the_last_permanent_admin_key_cannot_be_revoked() -> None:
 def test_a_rotated_key_keeps_its_role_and_briefly_its_old_secret() -> None:
     state = opened()
     before = state.tables.keys.find("k1")
-    tell(state, api_keys.RotateKey("k1", b"n" * 32, 5_000))
+    tell(state, RotateKey("k1", b"n" * 32, 5_000))
     after = snapshot.load([dump(state)]).tables.keys.find("k1")
     assert before is not None and after is not None
     assert (after.digest, after.old_digest, after.old_until_ms) == (b"n" * 32, before.digest, 5_000)
@@ -80,30 +102,30 @@ def test_a_rotated_key_keeps_its_role_and_briefly_its_old_secret() -> None:
 
 def test_the_grace_ends_at_once_and_is_not_begun_again() -> None:
     state = State()
-    tell(state, c.RaiseLevel(LEVEL_6), api_keys.OpenAccess(key("k1", "admin"), b"nodes", 9_000))
-    assert tell(state, api_keys.EndGrace(), after_ms=50) == [DONE]
+    tell(state, c.RaiseLevel(LEVEL_6), OpenAccess(key("k1", "admin"), b"nodes", 9_000))
+    assert tell(state, EndGrace(), after_ms=50) == [DONE]
     opening = state.tables.access.opening
     assert opening is not None and opening.grace_until_ms == state.now_ms
-    tell(state, api_keys.EndGrace(), after_ms=50)
+    tell(state, EndGrace(), after_ms=50)
     assert state.tables.access.opening == opening
 
 
 def test_keys_that_expired_long_ago_make_room() -> None:
     state = opened()
-    tell(state, api_keys.AddKey(key("k2", expires_ms=10)), after_ms=20)
-    tell(state, api_keys.AddKey(key("k3")))
+    tell(state, AddKey(key("k2", expires_ms=10)), after_ms=20)
+    tell(state, AddKey(key("k3")))
     assert len(state.tables.keys) == 3
-    tell(state, api_keys.AddKey(key("k4")), after_ms=EXPIRED_KEY_RETENTION_MS)
+    tell(state, AddKey(key("k4")), after_ms=EXPIRED_KEY_RETENTION_MS)
     assert state.tables.keys.find("k2") is None
 
 
-@pytest.mark.parametrize(("level", "kept"), [(LEVEL_11, 10), (LEVEL_12, api_keys.SESSIONS_MAX)])
+@pytest.mark.parametrize(("level", "kept"), [(LEVEL_11, 10), (LEVEL_12, access_rows.SESSIONS_MAX)])
 def test_a_further_session_ends_the_oldest_only_at_the_limit(level: int, kept: int) -> None:
     """Earlier levels keep only ten sessions, and their logs must replay with the same result."""
     state, ids = opened(level), [f"k{number}" for number in range(10, 40)]
     for key_id in ids:
         session = Key(key_id, key("k1").digest, "viewer", "ada", is_session=True)
-        assert tell(state, api_keys.AddKey(session)) == [DONE]
+        assert tell(state, AddKey(session)) == [DONE]
     assert [each for each in ids if state.tables.keys.find(each)] == ids[-kept:]
 
 
@@ -111,7 +133,7 @@ def test_setting_time_back_keeps_the_length_of_the_grace_period() -> None:
     state = State()
     tell(state, c.RaiseLevel(LEVEL_6))
     right_ms = state.now_ms
-    first = api_keys.OpenAccess(key("k1", "admin"), b"nodes", right_ms + 3_600_000 + 500)
+    first = OpenAccess(key("k1", "admin"), b"nodes", right_ms + 3_600_000 + 500)
     tell(state, first, after_ms=3_600_000)
     tell(state, c.SetTimeBack(right_ms, 0))
     opening = state.tables.access.opening
@@ -137,7 +159,7 @@ def test_a_tenant_that_is_deleted_leaves_nothing_of_its_name() -> None:
             SendEvent(name, b"1", 60_000),
             SetSecret(name, b"boxed"),
             SetQuotas(Tenant(name.removesuffix(".x"), 5)),
-            api_keys.AddKey(Key(name, b"d" * 32, "viewer", tenant=name.removesuffix(".x"))),
+            AddKey(Key(name, b"d" * 32, "viewer", tenant=name.removesuffix(".x"))),
             SetSignOn(SignOn("people", "https://id", grants=(by_red, replace(by_red, tenant="")))),
         )
         assert not [each for each in outcomes if isinstance(each, Rejected)]
@@ -188,19 +210,19 @@ def test_ended_workflows_are_deleted_with_their_tenant() -> None:
 def test_clearing_quotas_needs_no_room(
     monkeypatch: pytest.MonkeyPatch, level: int, cleared: object
 ) -> None:
-    monkeypatch.setattr("cluster.machine.access.tenants.tenants_max", lambda state: 1)
+    monkeypatch.setattr("cluster.machine.reducers.tenants.quotas.tenants_max", lambda state: 1)
     state = opened(level)
     rows = Tenant("red", 5), Tenant("blue"), Tenant("blue", 5), Tenant("red"), Tenant("blue", 5)
     assert tell(state, *map(SetQuotas, rows)) == [DONE, cleared, Rejected.FULL, DONE, DONE]
 
 
-def key_of(tenant: str) -> api_keys.AddKey:
-    return api_keys.AddKey(Key(tenant, b"d" * 32, "viewer", tenant=tenant))
+def key_of(tenant: str) -> AddKey:
+    return AddKey(Key(tenant, b"d" * 32, "viewer", tenant=tenant))
 
 
 def test_a_tenant_exists_until_it_is_deleted() -> None:
     state = opened(LEVEL_14)
-    tell(state, key_of("red"), api_keys.RevokeKey("red"), SetPayloadKey("blue", b"box"))
+    tell(state, key_of("red"), RevokeKey("red"), SetPayloadKey("blue", b"box"))
     tell(state, SetQuotas(Tenant("acme", 5)), SetQuotas(Tenant("acme")))
     tell(state, SetQuotas(Tenant("default", submissions_max=5)), SetPayloadKey("default", b"box"))
     assert state.tenant_names() == {"red", "blue", "acme"}
@@ -225,7 +247,7 @@ def test_the_upgrade_creates_the_records_of_existing_tenants() -> None:
     tell(state, SetPayloadKey("blue", b"box"), SetPayloadKey("gone", b"box"), DropTenant("gone"))
     tell(state, PutCell("c2", ("http://c2",)), PlaceTenant("green", "c2"))
     assert not state.tables.tenant_records
-    tell(state, c.RaiseLevel(LEVEL_14), api_keys.RevokeKey("red"))
+    tell(state, c.RaiseLevel(LEVEL_14), RevokeKey("red"))
     records = {row.name: row for row in state.tables.tenant_records.rows()}
     assert state.tenant_names() == records.keys() == {"red", "acme", "zeta", "blue", "green"}
     assert (records["acme"].jobs_max, records["zeta"].weight) == (5, 2)
@@ -233,7 +255,8 @@ def test_the_upgrade_creates_the_records_of_existing_tenants() -> None:
 
 
 def test_every_way_to_create_a_tenant_has_the_same_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tenant_records, "TENANTS_MAX", 2)
+    monkeypatch.setattr(tenants_tables, "TENANTS_MAX", 2)
+    monkeypatch.setattr(tenants_records, "TENANTS_MAX", 2)
     state = opened(LEVEL_14)
     tell(state, PutCell("c2", ("http://c2",)), key_of("red"), SetQuotas(Tenant("blue")))
     creations = (

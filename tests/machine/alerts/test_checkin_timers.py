@@ -5,9 +5,11 @@ from itertools import product
 import pytest
 
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
-from cluster.machine.checkins import SENDER_RETRY_MS, Checkin, PutCheckin, checkins
 from cluster.machine.commands import RaiseLevel, SetTimeBack
+from cluster.machine.reducers.alerts.checkins import SENDER_RETRY_MS, checkins
 from cluster.machine.state import State
+from cluster.machine.stored.alerts.commands import PutCheckin
+from cluster.machine.stored.alerts.rows import Checkin
 from tests.machine_driver import reloaded, tell
 
 DUE_MS = 10_500

@@ -3,14 +3,15 @@
 import pytest
 
 from cluster.machine import commands as c
-from cluster.machine.command_results import PerJobCodes, Rejected
-from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Leave, Record, Save, Wait
+from cluster.machine.base.command_results import PerJobCodes, Rejected
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.commands import ExpireOfRelease
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import release_of, with_release
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Await, Leave, Save
+from cluster.machine.stored.durable.rows import Record, Wait
+from cluster.machine.stored.jobs.commands import ExpireOfRelease, KeyJobs
+from cluster.machine.stored.jobs.requirements import release_of, with_release
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from tests.machine_driver import apply_batch
 

@@ -10,25 +10,26 @@ import pytest
 from scripted_run import CHARGE, HOUR_MS, WORK, Run, step
 
 from cluster.machine import commands as c
-from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
-from cluster.machine.applications.tables import Outline, Owned, Version
+from cluster.machine.base.command_results import PerJobCodes, Rejected
 from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
-from cluster.machine.command_results import PerJobCodes, Rejected
-from cluster.machine.durable import step_journal as journal
-from cluster.machine.durable.steps_kept_on_retry import REPEAT
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters import RetryFunctions
-from cluster.machine.jobs.links.commands import LinkedGroup
-from cluster.machine.published_event_table import EventOrigin, PublishEvent
-from cluster.machine.schedules.commands import (
+from cluster.machine.stored.applications.commands import StoreVersion, SwitchVersion
+from cluster.machine.stored.applications.rows import Outline, Owned, Version
+from cluster.machine.stored.durable import rows as journal
+from cluster.machine.stored.durable.commands import Call, Save
+from cluster.machine.stored.durable.rows import REPEAT
+from cluster.machine.stored.hooks.commands import PublishEvent
+from cluster.machine.stored.hooks.rows import EventOrigin
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import RetryFunctions
+from cluster.machine.stored.jobs.rows import LinkedGroup
+from cluster.machine.stored.schedules.commands import (
     FireDatedSchedule,
     PutPipelineSchedule,
-    ScheduledWorkflow,
     StartDatedBackfill,
     TriggerDatedSchedule,
 )
-from cluster.machine.workflows.commands import Wait
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.stored.schedules.rows import ScheduledWorkflow
+from cluster.machine.stored.workflows.rows import Wait, Workflow
 from tests.machine_driver import tell
 
 
@@ -156,7 +157,7 @@ def test_a_planned_run_waits_for_a_triggered_run(levels: Levels, is_owned: bool)
 def call(run: Run, caller_id: int) -> int:
     """Lets a function make its only call. Returns the id of the job that it then waits for."""
     wait = journal.Wait(run.state.tables.jobs[caller_id].attempt, b'"book"')
-    run.advance(caller_id, journal.Call, wait, [LinkedGroup(WORK, [b"1"])])
+    run.advance(caller_id, Call, wait, [LinkedGroup(WORK, [b"1"])])
     return run.state.tables.functions.by_job[caller_id].waits[-1].awaited_job
 
 
@@ -164,7 +165,7 @@ def start_call_with_step(run: Run) -> tuple[int, int]:
     """Returns the ids of a caller and of its running child, which has completed a step."""
     caller_id = run.start_new()
     child_id = run.start(call(run, caller_id))
-    run.advance(child_id, journal.Save, CHARGE)
+    run.advance(child_id, Save, CHARGE)
     return caller_id, child_id
 
 

@@ -8,13 +8,16 @@ from machine_replicas import dump
 
 from cluster.machine import commands as c
 from cluster.machine import snapshot
-from cluster.machine.access.api_keys import AddKey, Key
-from cluster.machine.audit import trail
-from cluster.machine.audit.trail import AuditShares, Entry, NoteAct, Signed, signature_tenant
-from cluster.machine.command_results import DONE, PerJobCodes, Rejected
+from cluster.machine.base.command_results import DONE, PerJobCodes, Rejected
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_9, LEVEL_10, LEVEL_11
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.access.commands import AddKey
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.audit import tables as audit_tables
+from cluster.machine.stored.audit.commands import NoteAct, Signed
+from cluster.machine.stored.audit.rows import Entry
+from cluster.machine.stored.audit.tables import Audit, AuditShares, signature_tenant
+from cluster.machine.stored.jobs.rows import JobSpec
 from tests.machine_driver import tell
 
 
@@ -92,8 +95,8 @@ def test_rejected_and_unsignable_commands_leave_no_entry() -> None:
 def test_each_tenant_keeps_its_newest_entries_whatever_others_do(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(trail, "ENTRIES_MAX", 3)
-    monkeypatch.setattr(trail, "SHARES_MAX", 4)
+    monkeypatch.setattr(audit_tables, "ENTRIES_MAX", 3)
+    monkeypatch.setattr(audit_tables, "SHARES_MAX", 4)
     state = State()
     tell(state, c.RaiseLevel(LEVEL_9))
     tell(state, *(NoteAct(by, "act", "") for by in ("ann (k1)", "bob (blue.k2)")))
@@ -116,7 +119,7 @@ def test_an_entry_records_how_many_jobs_the_whole_request_named() -> None:
 def test_the_chain_continues_after_trimming_and_reveals_tampering(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(trail, "ENTRIES_MAX", 3)
+    monkeypatch.setattr(audit_tables, "ENTRIES_MAX", 3)
     state = raised()
     tell(state, *(NoteAct("ann", "hand over", f"n{n}") for n in range(5)))
     again = snapshot.load([dump(state)])
@@ -129,7 +132,7 @@ def test_the_chain_continues_after_trimming_and_reveals_tampering(
         [entries[0], entries[2]],
         [entries[0], msgspec.structs.replace(entries[1], by="bob"), entries[2]],
     ):
-        table = trail.Audit()
+        table = Audit()
         table.load(wrong)
         with pytest.raises(AssertionError, match="an entry"):
             table.check()

@@ -17,32 +17,37 @@ import pytest
 from machine_replicas import dump
 from machine_values import NUMBER_MAX, Move
 
-from cluster.machine import cells, invariants, snapshot
 from cluster.machine import commands as c
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
+from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
+from cluster.machine.base.command_results import DONE, Rejected, Result
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.cell_split_table import (
-    BeginSplit,
-    CancelSplit,
-    DropMoved,
-    EndSplit,
-    SplitOff,
-    splits,
-)
-from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import EFFECT_KINDS, Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.splitting.cross_tenant_references import find_split_blockers
-from cluster.machine.splitting.reducers import initialize_new_cell
-from cluster.machine.splitting.tenant_removal import (
+from cluster.machine.reducers.cells import directory
+from cluster.machine.reducers.splits.cross_tenant_references import find_split_blockers
+from cluster.machine.reducers.splits.splitting import initialize_new_cell
+from cluster.machine.reducers.splits.tenant_removal import (
     KEPT_SECTIONS,
     REMOVAL_STEPS,
     keep_only_tenants,
     remove_tenants,
 )
+from cluster.machine.reducers.splits.views import splits
 from cluster.machine.state import State
+from cluster.machine.stored.access.commands import AddKey, OpenAccess
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.cells import tables as cells_tables
+from cluster.machine.stored.cells.commands import CopyDirectory, PutCell
+from cluster.machine.stored.cells.rows import Placement
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.splits.commands import (
+    BeginSplit,
+    CancelSplit,
+    DropMoved,
+    EndSplit,
+    SplitOff,
+)
 
 MOVED, STAYING = "red", "blue"
 BEGIN = BeginSplit("c2", (MOVED,), ("new:1",))
@@ -119,7 +124,7 @@ class Run:
         keys = [AddKey(Key(each, bytes(32), "admin", tenant=each)) for each in (MOVED, STAYING)]
         self.commit(c.RaiseLevel(HIGHEST_LEVEL))
         self.commit(OpenAccess(admin, b"nodes"), *keys)
-        self.commit(cells.PutCell("home", ("http://home",)))
+        self.commit(PutCell("home", ("http://home",)))
 
     @property
     def state(self) -> State:
@@ -199,12 +204,14 @@ def ends_after(state: State, now_ms: int, below_id: int) -> Counter[Any]:
 def check_division(twin: State, old: State, new: State) -> None:
     for state in (old, new):
         invariants.check_invariants(state)
-        assert cells.cell_of(state, MOVED) == "c2" and cells.cell_of(state, STAYING) == "home"
-    assert (cells.own_cell(old), cells.own_cell(new)) == ("home", "c2")
+        assert (
+            directory.cell_of(state, MOVED) == "c2" and directory.cell_of(state, STAYING) == "home"
+        )
+    assert (directory.own_cell(old), directory.own_cell(new)) == ("home", "c2")
     assert work_in(old) + work_in(new) == work_in(twin), "work was lost or doubled"
     assert not any(name.startswith(f"{MOVED}.") for name in old.tables.queues)
     assert all(name.startswith(f"{MOVED}.") for name in new.tables.queues)
-    assert new.next_job_id >= cells.first_id(1) > old.next_job_id
+    assert new.next_job_id >= cells_tables.first_id(1) > old.next_job_id
     below_id = twin.next_job_id
     for step_ms in (1_000, 100_000, 100_000_000):
         now_ms = twin.now_ms + step_ms
@@ -221,7 +228,7 @@ def run_seed(seed: int) -> str:
     if run.rng.random() < 0.2:
         late = SplitOff(1, ("new1", "new2"))
         assert run.commit(BEGIN, CancelSplit("c2"), late, EndSplit(1))[0][2] is Rejected.UNKNOWN
-    assert run.commit(BEGIN, cells.PutCell("c2", ("http://c2",), True, "home"))[0] == [DONE, DONE]
+    assert run.commit(BEGIN, PutCell("c2", ("http://c2",), True, "home"))[0] == [DONE, DONE]
     life = run.state.first_id_after_restore
     run.work(run.rng.choice(("", MOVED)), 5)
     run.fault()
@@ -235,7 +242,7 @@ def run_seed(seed: int) -> str:
         is_restored = run.state.first_id_after_restore != life
         assert results == [Rejected.NOT_READY if is_restored else Rejected.IN_USE]
         assert is_restored or run_to_end(find_split_blockers(twin, [MOVED]))
-        assert work_in(run.state) == work_in(twin) and cells.cell_of(run.state, MOVED) == "home"
+        assert work_in(run.state) == work_in(twin) and directory.cell_of(run.state, MOVED) == "home"
         assert not any(replica.state.is_split_off for replica in run.new)
         return "refused"
     kinds = {kind for kind in EFFECT_KINDS if getattr(effects, kind)}
@@ -251,7 +258,7 @@ def run_seed(seed: int) -> str:
         initialize_new_cell(replica.state)
     assert work_in(run.new[0].state) == work_in(run.new[1].state)
     assert work_in(run.old[0].state) == work_in(run.old[1].state)
-    restored = [cells.CopyDirectory((), (cells.Placement(MOVED, "c2"),)), DropMoved((MOVED,))]
+    restored = [CopyDirectory((), (Placement(MOVED, "c2"),)), DropMoved((MOVED,))]
     apply(backup, c.Batch(backup.epoch, backup.now_ms, restored, backup.setbacks))
     assert work_in(backup) == work_in(run.state), "a restore has brought back moved work"
     check_division(twin, run.rng.choice(run.old).state, clone(run.new[0].state))

@@ -14,11 +14,12 @@ from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.effects import Effects, EffectSubscribers
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
-from cluster.machine.jobs import checkpoints, dead_letter_table
-from cluster.machine.jobs.checkpoints import SaveCheckpoints
-from cluster.machine.jobs.dead_letters import scan_dead_letters
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.dead_letters.retry_and_purge import scan_dead_letters
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.commands import SaveCheckpoints
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.jobs.tables import checkpoints, dead_letters
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.state_memory.spilling import Spiller
 
 WORKER = c.RegisterWorker(WorkerSpec("w", 10_000, ("*",), ()))
@@ -198,7 +199,7 @@ def test_jobs_expire_in_their_blocks_as_they_do_alone(
 def test_letters_in_pages_are_found_in_any_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.setattr(dead_letter_table, "PAGE_SIZE", 16)
+    monkeypatch.setattr(dead_letters, "PAGE_SIZE", 16)
     rng, spiller, state, plain = random.Random(seed), Spiller(tmp_path), State(), State()
     groups = [group(25, "a"), group(25, "b", expires_at_ms=1_005), group(25, "a")]
     for each in (state, plain):

@@ -3,14 +3,13 @@
 from typing import Any
 
 from cluster.machine import commands as c
-from cluster.machine.durable.step_journal import (
-    AdvanceFunctions,
-    Function,
-)
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_10
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.durable.commands import AdvanceFunctions
+from cluster.machine.stored.durable.rows import Function
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import apply_batch
 
 

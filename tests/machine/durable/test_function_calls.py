@@ -8,31 +8,38 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.command_results import PerJobCodes, Rejected, Result
-from cluster.machine.durable.step_journal import (
-    COMPLETED,
-    ENDED,
-    FAILED,
-    JOB_UNSUCCESSFUL,
+from cluster.machine.base.command_results import PerJobCodes, Rejected, Result
+from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_11
+from cluster.machine.reducers.jobs.edit_pending_jobs import job_version
+from cluster.machine.state import State
+from cluster.machine.stored.durable.commands import (
     AdvanceFunctions,
     Call,
     Close,
     Leave,
-    Record,
     Renew,
     Save,
+)
+from cluster.machine.stored.durable.rows import (
+    COMPLETED,
+    ENDED,
+    FAILED,
+    JOB_UNSUCCESSFUL,
+    KEEP,
+    REPEAT,
+    Record,
     Wait,
 )
-from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
-from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_11
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import CancelWithoutCleanUp, Remade, RemakeJobs
-from cluster.machine.jobs.dead_letters import RetryFunctions
-from cluster.machine.jobs.edit_pending_jobs import job_version
-from cluster.machine.jobs.links.commands import Callback, LinkedGroup
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import (
+    CancelWithoutCleanUp,
+    Remade,
+    RemakeJobs,
+    RetryFunctions,
+)
+from cluster.machine.stored.jobs.rows import Callback, JobSpec, LinkedGroup
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 CALLER = JobSpec("refund", priority=2, max_retries=0)
 

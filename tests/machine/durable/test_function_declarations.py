@@ -5,18 +5,10 @@ from function_cluster import Cluster
 
 from cluster.machine import commands as c
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
-from cluster.machine.durable.step_journal import (
-    CLEAN_UP,
-    COMPLETED,
-    Await,
-    Declare,
-    Leave,
-    Record,
-    Save,
-    Wait,
-)
-from cluster.machine.jobs.ending.failed_attempts import LOSSES_MAX
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.reducers.attempts.failed_attempts import LOSSES_MAX
+from cluster.machine.stored.durable.commands import Await, Declare, Leave, Save
+from cluster.machine.stored.durable.rows import CLEAN_UP, COMPLETED, Record, Wait
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 STEP = Record(b'"charge"', COMPLETED, b"1")
 PROMISE = Record(b'"(has clean-up)"', CLEAN_UP)

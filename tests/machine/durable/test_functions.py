@@ -13,26 +13,18 @@ from machine_replicas import dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.command_results import NONE_REFUSED, PerJobCodes, Rejected, Submitted
-from cluster.machine.durable import step_journal as records
-from cluster.machine.durable import table
-from cluster.machine.durable.step_journal import (
-    AdvanceFunctions,
-    Await,
-    Declare,
-    Function,
-    Leave,
-    Record,
-    Save,
-    Wait,
-)
+from cluster.machine.base.command_results import NONE_REFUSED, PerJobCodes, Rejected, Submitted
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.worker_gone import is_crash_suspect
-from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_IN_STRICT_ORDER
-from cluster.machine.published_event_table import SendEvent
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.attempts.worker_gone import is_crash_suspect
 from cluster.machine.state import State
+from cluster.machine.stored.durable import rows as records
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Await, Declare, Leave, Save
+from cluster.machine.stored.durable.rows import Function, Record, Wait
+from cluster.machine.stored.durable.tables import functions as durable_functions
+from cluster.machine.stored.hooks.commands import SendEvent
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import ON_CONFLICT_IN_STRICT_ORDER, JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.machine.tables import Job
 from tests.machine_driver import apply_batch
 
@@ -326,7 +318,7 @@ class Life:
 def test_functions_keep_their_saved_steps(part: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(part, LIVES, 4):
         # Most runs have very little room for steps.
-        monkeypatch.setattr(table, "BYTES_MAX", (1 << 30, 9_000, 3_000)[seed // 4 % 3])
+        monkeypatch.setattr(durable_functions, "BYTES_MAX", (1 << 30, 9_000, 3_000)[seed // 4 % 3])
         life = Life(seed)
         for step in range(150):
             try:
@@ -336,5 +328,5 @@ def test_functions_keep_their_saved_steps(part: int, monkeypatch: pytest.MonkeyP
                     invariants.check_invariants(life.state)
             except AssertionError as error:
                 raise AssertionError(f"seed {seed}, step {step}: {error}") from error
-        monkeypatch.setattr(table, "BYTES_MAX", 1 << 30)
+        monkeypatch.setattr(durable_functions, "BYTES_MAX", 1 << 30)
         life.come_to_an_end()

@@ -6,25 +6,25 @@ from machine_replicas import dump
 
 from cluster.machine import commands as c
 from cluster.machine import snapshot
-from cluster.machine.audit.trail import Signed
-from cluster.machine.command_results import DONE, PerJobCodes, Rejected
-from cluster.machine.durable import questions as table
-from cluster.machine.durable import table as functions
-from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
-from cluster.machine.durable.step_journal import (
-    ANSWER,
-    QUESTION_TIMED_OUT,
+from cluster.machine.base.command_results import DONE, PerJobCodes, Rejected
+from cluster.machine.feature_level_support import LEVEL_10
+from cluster.machine.reducers.durable.views import questions
+from cluster.machine.state import State
+from cluster.machine.stored.audit.commands import Signed
+from cluster.machine.stored.durable.commands import (
     AdvanceFunctions,
+    AnswerQuestion,
     Await,
     Leave,
-    Record,
     Save,
-    Wait,
+    TellQuestion,
 )
-from cluster.machine.feature_level_support import LEVEL_10
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.state import State
+from cluster.machine.stored.durable.rows import ANSWER, QUESTION_TIMED_OUT, Question, Record, Wait
+from cluster.machine.stored.durable.tables import functions
+from cluster.machine.stored.durable.tables import questions as durable_questions
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import tell
 
 ASKED = Question("ok?", b'{"type":"boolean"}', "ops", "it is dear", "x" * 32, 5_000)
@@ -118,7 +118,7 @@ def test_a_notification_is_sent_only_once(state: State) -> None:
 def test_open_and_ended_questions_are_bounded(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "ENDED_MAX", 1)
+    monkeypatch.setattr(durable_questions, "ENDED_MAX", 1)
     monkeypatch.setattr(functions, "BYTES_MAX", 4_600)
     assert [ask(state, 1, number) for number in (1, 2, 3)] == [0, 0, Rejected.FULL]
     first, second = questions(state).open

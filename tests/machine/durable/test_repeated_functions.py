@@ -6,21 +6,11 @@ from machine_replicas import dump
 
 from cluster.machine import commands as c
 from cluster.machine import snapshot
-from cluster.machine.durable.step_journal import (
-    COMPLETED,
-    FAILED,
-    RECEIVED,
-    TRIED,
-    Await,
-    Leave,
-    Record,
-    Renew,
-    Save,
-    Wait,
-)
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import ChangeJob
-from cluster.machine.published_event_table import SendEvent
+from cluster.machine.stored.durable.commands import Await, Leave, Renew, Save
+from cluster.machine.stored.durable.rows import COMPLETED, FAILED, RECEIVED, TRIED, Record, Wait
+from cluster.machine.stored.hooks.commands import SendEvent
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import ChangeJob
 
 
 def send(name: str) -> SendEvent:

@@ -35,12 +35,13 @@ from scripted_run import scripted_run
 
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
-from cluster.machine.command_results import Registered, Result, Settled, Submitted
-from cluster.machine.jobs.stable_encoding import encode_stable
-from cluster.machine.limits.table import rate_of
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.base.command_results import Registered, Result, Settled, Submitted
+from cluster.machine.reducers.workflows import advancing as items
 from cluster.machine.state import State
-from cluster.machine.workflows import advancing as items
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.tables.limits import rate_of
+from cluster.machine.stored.stable_encoding import encode_stable
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 HERE = Path(__file__).parent
 LIVES = 40

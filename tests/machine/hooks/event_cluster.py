@@ -6,13 +6,16 @@ from machine_replicas import dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
-from cluster.machine.command_results import Rejected
-from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Close, Wait
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
-from cluster.machine.published_event_table import PublishEvent
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.access.commands import AddKey, OpenAccess
+from cluster.machine.stored.access.rows import Key
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Await, Close
+from cluster.machine.stored.durable.rows import Wait
+from cluster.machine.stored.hooks.commands import PublishEvent
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import apply_batch
 
 DAY_MS = 86_400_000

@@ -8,14 +8,14 @@ from event_cluster import DAY_MS, Cluster
 from machine_replicas import dump
 
 from cluster.machine import commands as c
-from cluster.machine import published_event_table
-from cluster.machine.access.tenants import DropTenant
-from cluster.machine.command_results import EventAlreadyDelivered, EventDelivered, Rejected
-from cluster.machine.durable import event_retention as retention
-from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
+from cluster.machine.base.command_results import EventAlreadyDelivered, EventDelivered, Rejected
 from cluster.machine.feature_level_support import LEVEL_11, LEVEL_12
-from cluster.machine.published_event_table import PublishEvent, SendEvent
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.durable import event_retention as retention
+from cluster.machine.stored.durable.tables.event_backlogs import Backlogs
+from cluster.machine.stored.hooks import tables as hooks_tables
+from cluster.machine.stored.hooks.commands import PublishEvent, SendEvent
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.tenants.commands import DropTenant
 
 
 @pytest.fixture
@@ -84,8 +84,8 @@ def test_a_flood_of_one_tenant_takes_nothing_from_another(cluster: Cluster) -> N
 def test_each_tenant_has_a_share_of_the_last_events(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(published_event_table, "EVENTS_MAX", 5)
-    monkeypatch.setattr(published_event_table, "EVENTS_SHARE", 2)
+    monkeypatch.setattr(hooks_tables, "EVENTS_MAX", 5)
+    monkeypatch.setattr(hooks_tables, "EVENTS_SHARE", 2)
     for prefix, accepted in (("red.", 5), ("blue.", 2), ("made.", 2), ("up.", 0), ("", 0)):
         answers = [cluster.send(f"{prefix}e{n}") for n in range(6)]
         assert answers[accepted:] == [Rejected.FULL] * (6 - accepted)

@@ -1,6 +1,6 @@
 """The index of event names finds every recorded name, and forgets those of trimmed dates."""
 
-from cluster.machine.schedules.event_index import SLACK, EventIndex
+from cluster.machine.stored.schedules.tables.event_index import SLACK, EventIndex
 
 
 def test_the_index_stays_small_and_complete() -> None:

@@ -3,16 +3,16 @@
 import pytest
 from event_cluster import DAY_MS, Cluster
 
-from cluster.machine import published_event_table
+from cluster.machine.base.command_results import EventDelivered, Rejected
 from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
-from cluster.machine.command_results import EventDelivered, Rejected
 from cluster.machine.commands import RaiseLevel
-from cluster.machine.jobs import lifecycle
-from cluster.machine.published_event_table import PublishEvent
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import CancelWorkflow, Edge, StepPlan, SubmitWorkflow, Wait
-from cluster.machine.workflows.expected_events import FAILED_RUN_MS, RECHECK_MS
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.reducers.workflows.expected_events import FAILED_RUN_MS, RECHECK_MS
+from cluster.machine.stored.hooks import tables as hooks_tables
+from cluster.machine.stored.hooks.commands import PublishEvent
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workflows.commands import CancelWorkflow, SubmitWorkflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan, Wait, Workflow
 
 
 class Shop(Cluster):
@@ -91,8 +91,8 @@ def test_a_failed_run_keeps_its_event_for_a_limited_time() -> None:
 
 
 def test_the_sender_is_refused_until_the_run_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(published_event_table, "BYTES_MAX", 1)
-    monkeypatch.setattr(published_event_table, "BYTES_SHARE", 1)
+    monkeypatch.setattr(hooks_tables, "BYTES_MAX", 1)
+    monkeypatch.setattr(hooks_tables, "BYTES_SHARE", 1)
     shop = Shop()
     run_id = shop.submit()
     shop.publish()

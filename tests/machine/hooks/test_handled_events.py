@@ -4,13 +4,14 @@ import pytest
 from event_cluster import DAY_MS, Cluster
 
 from cluster.machine import commands as c
-from cluster.machine import published_event_table
+from cluster.machine.base.command_results import DONE, EventDelivered, Rejected
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
-from cluster.machine.command_results import DONE, EventDelivered, Rejected
-from cluster.machine.durable import event_retention as retention
-from cluster.machine.published_event_table import MakeRoomForEvent, PublishEvent
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow, Wait
+from cluster.machine.reducers.durable import event_retention as retention
+from cluster.machine.stored.hooks import tables as hooks_tables
+from cluster.machine.stored.hooks.commands import MakeRoomForEvent, PublishEvent
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan, Wait
 
 BODY = b"7".ljust(1_000)
 WORKFLOW = SubmitWorkflow(
@@ -25,13 +26,13 @@ WORKFLOW = SubmitWorkflow(
 @pytest.fixture(autouse=True, params=["names", "bytes", "backlogs"])
 def room_for_twenty(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     limits = {
-        "names": (published_event_table, "EVENTS_MAX", 20),
-        "bytes": (published_event_table, "BYTES_MAX", 20_000),
+        "names": (hooks_tables, "EVENTS_MAX", 20),
+        "bytes": (hooks_tables, "BYTES_MAX", 20_000),
         "backlogs": (retention, "BYTES_MAX", 25_000),
     }
     monkeypatch.setattr(*limits[request.param])
-    monkeypatch.setattr(published_event_table, "EVENTS_SHARE", 3)
-    monkeypatch.setattr(published_event_table, "BYTES_SHARE", 3_000)
+    monkeypatch.setattr(hooks_tables, "EVENTS_SHARE", 3)
+    monkeypatch.setattr(hooks_tables, "BYTES_SHARE", 3_000)
     monkeypatch.setattr(retention, "BYTES_SHARE", 4_000)
 
 

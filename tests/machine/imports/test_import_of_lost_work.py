@@ -10,17 +10,18 @@ from msgspec.structs import replace
 
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
-from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Leave, Record, Save
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.ids_after_restore import failover_command
-from cluster.machine.imports import receipts
-from cluster.machine.imports.commands import Item, StoredJob
 from cluster.machine.invariants import check_invariants
-from cluster.machine.jobs.links.commands import Callback, LinkedGroup, SubmitLinked
-from cluster.machine.locks import AcquireLock
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.imports import receipts
+from cluster.machine.reducers.nodes.ids_after_restore import failover_command
 from cluster.machine.state import State
-from cluster.machine.workers.table import WorkerSpec
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Leave, Save
+from cluster.machine.stored.durable.rows import COMPLETED, Record
+from cluster.machine.stored.imports.commands import Item, StoredJob
+from cluster.machine.stored.jobs.commands import SubmitLinked
+from cluster.machine.stored.jobs.rows import Callback, JobSpec, LinkedGroup
+from cluster.machine.stored.locks.commands import AcquireLock
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.recovery import command_kinds
 from cluster.recovery.report import list_losses
 from cluster.recovery.stored_items import import_commands, signal_commands, stored_items

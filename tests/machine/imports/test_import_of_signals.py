@@ -7,16 +7,17 @@ from machine_failover import copy_of, entry_of
 
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
-from cluster.machine.command_results import PerJobCodes
-from cluster.machine.durable.questions import AnswerQuestion, Question
-from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Wait
+from cluster.machine.base.command_results import PerJobCodes
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.ids_after_restore import failover_command
 from cluster.machine.invariants import check_invariants
-from cluster.machine.locks import AcquireLock, ReleaseLock, SizeLock
-from cluster.machine.published_event_table import PublishEvent
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.nodes.ids_after_restore import failover_command
 from cluster.machine.state import State
+from cluster.machine.stored.durable.commands import AdvanceFunctions, AnswerQuestion, Await
+from cluster.machine.stored.durable.rows import Question, Wait
+from cluster.machine.stored.hooks.commands import PublishEvent
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.locks.commands import AcquireLock, ReleaseLock, SizeLock
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.recovery.lost_signals import list_signals
 from cluster.recovery.stored_items import signal_commands
 from cluster.recovery.tail import Tail

@@ -12,15 +12,20 @@ from chaos.ready_rows import ready_rows
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
-from cluster.machine.command_results import PerJobCodes, Rejected
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
-from cluster.machine.jobs.storage import bulk_fast_paths
-from cluster.machine.jobs.storage.submit_commands import MixedGroup
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.base.command_results import PerJobCodes, Rejected
+from cluster.machine.reducers.jobs.storage import bulk_fast_paths
 from cluster.machine.state import State
-from cluster.machine.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import KeyJobs, MixedGroup
+from cluster.machine.stored.jobs.rows import (
+    Callback,
+    Dependency,
+    JobKey,
+    JobSpec,
+    KeySet,
+    LinkedGroup,
+)
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
 from tests import nightly
 
 BY_CUSTOMER = c.SubmitMixed([MixedGroup(JobSpec("call"), [b"c"] * 30, priorities=b"\1\2\3" * 10)])

@@ -4,14 +4,19 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.machine import commands as c
-from cluster.machine.command_results import PerJobCodes, Rejected, Settled
+from cluster.machine.base.command_results import PerJobCodes, Rejected, Settled
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import assign_and_complete, lifecycle
-from cluster.machine.jobs.ending.failed_attempts import ATTEMPTS_KEPT_MAX, LOG_CHARACTERS_KEPT_MAX
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.attempts import assign_and_complete
+from cluster.machine.reducers.attempts.failed_attempts import (
+    ATTEMPTS_KEPT_MAX,
+    LOG_CHARACTERS_KEPT_MAX,
+)
 from cluster.machine.state import State
-from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
-from cluster.machine.workers.table import ReclaimAttempts
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.time.replicated_timers import OVERDUE_GRACE_MS
+from cluster.machine.stored.workers.commands import ReclaimAttempts
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import apply_batch, tell
 
 WORKER = WorkerSpec("w", 9, ("default",), ("t",))

@@ -19,12 +19,14 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot, views
 from cluster.machine.commands import encode_batch
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage import blocks
-from cluster.machine.jobs.storage.blocks import Block
-from cluster.machine.jobs.storage.snapshot_columns import BlockEntry
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.jobs.storage import blocks, slices
+from cluster.machine.stored.jobs.storage.blocks import Block
+from cluster.machine.stored.jobs.storage.rows import Job
+from cluster.machine.stored.jobs.storage.snapshot_columns import BlockEntry
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.machine.views import JobFilter
 from tests import nightly
 from tests.machine_driver import apply_batch
@@ -166,7 +168,7 @@ def test_a_nearly_empty_block_frees_the_payloads_of_removed_jobs() -> None:
     tell(state, c.SubmitJobs([c.JobGroup(MAIL, [b"x" * 100] * 999 + [b"last"])]))
     tell(state, c.CancelJobs(list(range(1, 999))))
     (block,) = state.tables.jobs.blocks.values()
-    assert len(block.payloads) <= 104 * blocks.PACK_FACTOR
+    assert len(block.payloads) <= 104 * slices.PACK_FACTOR
     assert [job.payload for job in state.tables.jobs.values()] == [b"x" * 100, b"last"]
     tell(state, c.CancelJobs([999, 1_000]))
     assert not state.tables.jobs
@@ -192,7 +194,7 @@ def test_jobs_leave_a_block_in_one_run_also_when_the_newest_come_first(
 ) -> None:
     runs, leave = list[int](), Block.leave
 
-    def counted(block: Block, ids: list[int]) -> list[blocks.Job]:
+    def counted(block: Block, ids: list[int]) -> list[Job]:
         runs.append(len(ids))
         return leave(block, ids)
 

@@ -6,14 +6,16 @@ from machine_replicas import dump
 from cluster.actors.workers.checkpoint_commands import checkpoint_command
 from cluster.machine import commands as c
 from cluster.machine import snapshot
+from cluster.machine.base.command_results import Settled
 from cluster.machine.base.feature_levels import LEVEL_19
-from cluster.machine.command_results import Settled
 from cluster.machine.feature_level_support import COMMAND_LEVELS
-from cluster.machine.jobs import checkpoints, lifecycle
-from cluster.machine.jobs.checkpoints import SaveCheckpoints
-from cluster.machine.jobs.ending import failed_attempts as unfinished
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.attempts import failed_attempts
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import SaveCheckpoints
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.jobs.tables import checkpoints
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import tell
 
 LATER_MS = 5_000
@@ -131,7 +133,7 @@ def test_the_total_size_of_checkpoints_is_bounded(
 def test_a_lost_worker_uses_up_no_retry_of_a_job_that_saved_progress(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(unfinished, "LOSSES_MAX", 4)
+    monkeypatch.setattr(failed_attempts, "LOSSES_MAX", 4)
     for attempt in range(1, 5):
         assert save(state, b"%d" % attempt, attempt) == []
         save(state, b"%d" % attempt, attempt)  # A repeat is no further progress.

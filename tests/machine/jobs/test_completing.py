@@ -8,13 +8,14 @@ from cluster.history.record_types import FinishedJob
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import apply
-from cluster.machine.command_results import Result
+from cluster.machine.base.command_results import Result
 from cluster.machine.effects import Finished
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.jobs.storage import bulk_fast_paths
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.jobs.storage import bulk_fast_paths
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.commands import KeyColumns
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 IDS = [*range(1, 41)]  # 20 of each task. Each of the KEYED jobs has a limit key.
 KEYED = [*range(41, 51)]

@@ -17,8 +17,9 @@ from cluster.machine.apply import apply
 from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.feature_level_support import LEVEL_5
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec, changed_spec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec, changed_spec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import tell
 
 

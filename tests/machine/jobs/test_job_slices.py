@@ -14,17 +14,19 @@ from machine_scripts import scripts
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.command_results import NONE_REFUSED, Settled
+from cluster.machine.base.command_results import NONE_REFUSED, Settled
 from cluster.machine.commands import encode_batch
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage import attempt_start, blocks, bulk_fast_paths, slices
-from cluster.machine.jobs.storage.sharded_id_dict import PAGE_BITS
-from cluster.machine.jobs.storage.slices import PACK_FACTOR, Slice
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.jobs.storage import attempt_start, bulk_fast_paths
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.jobs.storage import blocks, slices
+from cluster.machine.stored.jobs.storage.sharded_id_dict import PAGE_BITS
+from cluster.machine.stored.jobs.storage.slices import PACK_FACTOR, Slice
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.machine.tables import Job
-from cluster.machine.workers.attempt_cost import PRICE_LABEL
+from quorate.wire.parsing.worker_price_label import PRICE_LABEL
 from tests import nightly
 
 EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", nightly.size(60, 150)))

@@ -13,24 +13,27 @@ from machine_replicas import dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.command_results import Rejected, Submitted
+from cluster.machine.base.command_results import Rejected, Submitted
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import ChangeJob
-from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
-from cluster.machine.jobs.links.tables import CALLBACKS
-from cluster.machine.jobs.storage.submit_commands import (
-    IN_ORDER_POLICIES,
+from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import IN_ORDER_POLICIES, ChangeJob, KeyJobs, NoteJobs
+from cluster.machine.stored.jobs.rows import (
     ON_CONFLICT_AFTER,
     ON_CONFLICT_IN_ORDER,
     ON_CONFLICT_IN_STRICT_ORDER,
     ON_CONFLICT_REPLACE,
     ON_CONFLICT_RETURN,
+    Callback,
+    Dependency,
+    JobKey,
+    JobSpec,
+    KeySet,
+    LinkedGroup,
 )
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.state import State
+from cluster.machine.stored.jobs.tables.links import CALLBACKS
+from cluster.machine.stored.jobs.tables.notes import Notes
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import apply_batch
 
 LIVES = int(os.environ.get("FOLLOWING_LIVES", "40"))

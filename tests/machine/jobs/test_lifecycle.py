@@ -2,8 +2,8 @@
 
 import lifecycle_page
 
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.lifecycle import LIFECYCLE, NAMES, REASON, STATUS, STATUSES
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.lifecycle import LIFECYCLE, NAMES, REASON, STATUS, STATUSES
 
 
 def test_the_page_shows_the_table() -> None:

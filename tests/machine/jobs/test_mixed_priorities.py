@@ -7,11 +7,11 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import apply
-from cluster.machine.command_results import Submitted
+from cluster.machine.base.command_results import Submitted
 from cluster.machine.commands import MixedGroup, SubmitJobs, SubmitMixed
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
 
 NOW_MS = 1_000
 PRIORITIES = bytes((5, 1, 5, 5, 9, 1, 5))

@@ -11,13 +11,13 @@ from cluster.insight.replay.anonymize_log import Pseudonymizer
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
+from cluster.machine.base.command_results import Result
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
-from cluster.machine.command_results import Result
-from cluster.machine.jobs.keys import key_table
-from cluster.machine.jobs.keys.key_table import PageEntry, UniqueRecord
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import UNIQUE, keep_until_expiry
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.jobs.keys.unique_and_idempotency_keys import keep_until_expiry
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import UNIQUE, JobSpec
+from cluster.machine.stored.jobs.tables import keys as key_table
+from cluster.machine.stored.jobs.tables.keys import PageEntry, UniqueRecord
 
 DAY_MS = 86_400_000
 

@@ -8,11 +8,11 @@ import pytest
 from bench.micro import replay
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
-from cluster.machine.command_results import NONE_REFUSED
+from cluster.machine.base.command_results import NONE_REFUSED
 from cluster.machine.commands import AssignJobs, CompleteJobs
 from cluster.machine.invariants import check_invariants
-from cluster.machine.jobs.storage.rows import Job, QueueRow, SpecRow
-from cluster.machine.jobs.storage.sharded_id_dict import PAGE_BITS, PagedJobMap
+from cluster.machine.stored.jobs.storage.rows import Job, QueueRow, SpecRow
+from cluster.machine.stored.jobs.storage.sharded_id_dict import PAGE_BITS, PagedJobMap
 
 PAGE = 1 << PAGE_BITS
 KIND = SpecRow(replay.SPEC, QueueRow("default"), ("default", "noop"))

@@ -8,12 +8,12 @@ from machine_replicas import book, dump, facts, written
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKey
-from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
-from cluster.machine.limits.table import Rate
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import SingleJob, SubmitEach
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec
+from cluster.machine.stored.limits.rows import Rate
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests import nightly
 
 RATE = Rate(30, 30, 30, 10**6, 30 * 10**6)

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from cluster.machine.feature_level_support import FIELD_LEVELS
-from cluster.machine.jobs.stable_encoding import ALWAYS_ENCODED
+from cluster.machine.stored.stable_encoding import ALWAYS_ENCODED
 
 ROOT = Path(__file__).parents[3]
 CHECK = """
@@ -43,7 +43,7 @@ def test_new_fields_are_appended_with_a_default_and_a_level(kind: type[msgspec.S
 @pytest.mark.slow
 def test_released_logs_replay_after_the_spec_has_grown(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "cluster", tmp_path / "cluster")
-    module = tmp_path / "cluster/machine/shared_value_types.py"
+    module = tmp_path / "cluster/machine/stored/jobs/rows.py"
     end = "\n\nclass KeyChange("
     module.write_text(
         module.read_text().replace(end, f"    first: int = 0\n    second: str = ''\n{end}")

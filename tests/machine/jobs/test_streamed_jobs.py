@@ -5,10 +5,11 @@ import pytest
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.base.feature_levels import LEVEL_15
-from cluster.machine.jobs import streamed_jobs
-from cluster.machine.jobs.streamed_jobs import NoteStreaming, StreamedJobs
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.commands import NoteStreaming
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.jobs.tables import streamed_jobs
+from cluster.machine.stored.jobs.tables.streamed_jobs import StreamedJobs
 from tests.machine_driver import tell
 
 

@@ -9,12 +9,12 @@ from machine_replicas import book
 from chaos.sim.fast_paths import contents
 from cluster.machine import commands as c
 from cluster.machine import invariants
-from cluster.machine.command_results import Submitted
+from cluster.machine.base.command_results import Submitted
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.keys.outbox_deduplication import numbered_key
-from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
-from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.commands import SingleJob, SubmitEach
+from cluster.machine.stored.jobs.tables.outbox_deduplication import numbered_key
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 
 def long_runs(rng: Random, options: list[c.JobGroup]) -> SubmitEach:

@@ -6,10 +6,9 @@ from machine_replicas import book
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.links import dependencies_and_callbacks
-from cluster.machine.jobs.links.commands import Dependency, LinkedGroup
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.jobs.links import dependencies_and_callbacks
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import Dependency, JobSpec, LinkedGroup
 
 
 def test_one_command_raises_only_the_nearest_dependencies(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,15 +4,16 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.machine import commands as c
-from cluster.machine.access.tenants import DropTenant
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.invariants import check_invariants
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.limits import lowered_limits
-from cluster.machine.limits.table import LimitSubject
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.limits.tables import lowered_limits
+from cluster.machine.stored.tenants.commands import DropTenant
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import reloaded, tell
 
 CALL = JobSpec("call", "default", max_retries=3)

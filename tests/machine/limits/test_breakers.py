@@ -10,13 +10,14 @@ from machine_values import NUMBER_MAX, Move
 
 from cluster.machine import commands as c
 from cluster.machine import invariants
-from cluster.machine.command_results import DONE, Rejected
+from cluster.machine.base.command_results import DONE, Rejected
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.limits import circuit_breakers
-from cluster.machine.limits.circuit_breakers import Breaker
-from cluster.machine.limits.table import LimitSubject
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.limits import resource_type as limits_resource_type
+from cluster.machine.stored.limits.commands import SetBreaker
+from cluster.machine.stored.limits.rows import Breaker, LimitSubject
+from cluster.machine.stored.limits.tables import circuit_breakers
 from cluster.machine.tables import Job
 from tests.machine_driver import tell
 
@@ -75,13 +76,15 @@ def test_an_open_breaker_allows_one_probe_at_a_time(part: int) -> None:
 
 def test_a_full_table_evicts_no_open_breaker(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(circuit_breakers, "BREAKERS_MAX", 2)
+    monkeypatch.setattr(limits_resource_type, "BREAKERS_MAX", 2)
     monkeypatch.setattr(circuit_breakers, "BREAKERS_SHARE", 1)
+    monkeypatch.setattr(limits_resource_type, "BREAKERS_SHARE", 1)
     state = State()
     state.level = HIGHEST_LEVEL
-    opens = [circuit_breakers.SetBreaker("task", name, "", True) for name in "abc"]
+    opens = [SetBreaker("task", name, "", True) for name in "abc"]
     assert tell(state, *opens) == [DONE, DONE, Rejected.FULL]
     assert [row.name for row in state.tables.breakers.open.values()] == ["a", "b"]
-    assert tell(state, circuit_breakers.SetBreaker("task", "a", "", False), opens[2]) == [
+    assert tell(state, SetBreaker("task", "a", "", False), opens[2]) == [
         DONE,
         DONE,
     ]

@@ -9,19 +9,21 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from cluster.machine import commands as c
-from cluster.machine.access.tenants import DropTenant
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, level_needed
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import CorrectCost
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.limits import budget_tables
-from cluster.machine.limits.budget_tables import BudgetPeriod, OpenBudgetPeriod
-from cluster.machine.limits.table import Budget, Limit
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.task_declarations import Declaration, LimitScope, PutDeclaration
-from cluster.machine.upgrade_restore_clock_commands import SetTimeBack
-from cluster.machine.workers.table import ReclaimAttempts
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import CorrectCost, KeyJobs
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.limits.commands import OpenBudgetPeriod
+from cluster.machine.stored.limits.rows import Budget, Limit
+from cluster.machine.stored.limits.tables import budgets
+from cluster.machine.stored.limits.tables.budgets import BudgetPeriod
+from cluster.machine.stored.nodes.commands import SetTimeBack
+from cluster.machine.stored.tasks.commands import PutDeclaration
+from cluster.machine.stored.tasks.rows import Declaration, LimitScope
+from cluster.machine.stored.tenants.commands import DropTenant
+from cluster.machine.stored.workers.commands import ReclaimAttempts
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.policy.budget_calendars import period_around
 from quorate.wire.parsing.budgets import Period
 from tests.machine_driver import reloaded, tell
@@ -175,8 +177,8 @@ def test_no_job_starts_or_fails_before_the_leader_has_opened_the_period() -> Non
 def test_a_full_table_holds_new_values_back_and_forgets_none(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(budget_tables, "SPENDING_MAX", 2)
-    monkeypatch.setattr(budget_tables, "SPENDING_SHARE", 1)
+    monkeypatch.setattr(budgets, "SPENDING_MAX", 2)
+    monkeypatch.setattr(budgets, "SPENDING_SHARE", 1)
     monkeypatch.setattr("cluster.machine.state.State.tenant_names", lambda _: {"red"})
     scene = Scene()
     for name in ("customer", "red.customer"):

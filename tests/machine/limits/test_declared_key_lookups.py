@@ -3,7 +3,8 @@
 import random
 from unittest.mock import patch
 
-from cluster.machine.limits.table import Limit, Limits, LimitSubject, scoped_name
+from cluster.machine.stored.limits.rows import Limit, LimitSubject
+from cluster.machine.stored.limits.tables.limits import Limits, scoped_name
 
 SCOPED = scoped_name("customer", "shop")
 

@@ -11,16 +11,17 @@ from scripted_run import WORK, WORKER_ID, Run
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.access.tenant_task_names import qualified_task_name
-from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
-from cluster.machine.applications.tables import Outline, TaskCode, Version
 from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
-from cluster.machine.jobs.assignment_limit_checks import job_limit_checks
-from cluster.machine.jobs.commands import CorrectCost
-from cluster.machine.jobs.keys.limit_key_table import KeyColumns, KeyUsage
-from cluster.machine.limits.table import Limit, Limits, Rate, scoped_name
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.reducers.limits.assignment_checks import job_limit_checks
 from cluster.machine.state import State
+from cluster.machine.stored.applications.commands import StoreVersion, SwitchVersion
+from cluster.machine.stored.applications.rows import Outline, TaskCode, Version
+from cluster.machine.stored.jobs.commands import CorrectCost, KeyColumns
+from cluster.machine.stored.jobs.tables.limit_keys import KeyUsage
+from cluster.machine.stored.limits.rows import Limit, Rate
+from cluster.machine.stored.limits.tables.limits import Limits, scoped_name
+from cluster.machine.stored.tenants.task_names import qualified_task_name
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.wire.applications import VERSION_LABEL
 
 

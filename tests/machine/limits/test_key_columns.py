@@ -6,15 +6,10 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.keys.limit_key_table import (
-    JobKey,
-    KeyColumns,
-    KeyCommand,
-    KeyJobs,
-    KeySet,
-)
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.commands import KeyColumns, KeyJobs
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
+from cluster.machine.stored.jobs.tables.limit_keys import KeyCommand
 
 VALUES = {"api": ["x", "y"] * 6, "customer": [f"c{n % 5}" for n in range(12)]}
 

@@ -14,9 +14,10 @@ from machine_values import NUMBER_MAX, Move
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_7
-from cluster.machine.jobs import lifecycle
-from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, LimitSubject, Rate, rate_of
 from cluster.machine.state import State
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.limits.rows import DEBT_MAX_NS, MS_NS, Limit, LimitSubject, Rate
+from cluster.machine.stored.limits.tables.limits import rate_of
 from cluster.machine.tables import Job
 from tests.machine_driver import apply_batch, reloaded
 

@@ -5,20 +5,15 @@ import pytest
 from cluster.machine import commands as c
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.jobs.links.commands import Callback, LinkedGroup
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import Wants
-from cluster.machine.workflows.commands import (
-    CancelWorkflow,
-    Edge,
-    RetryWorkflow,
-    StepPlan,
-    SubmitWorkflow,
-)
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import Callback, JobKey, JobSpec, KeySet, LinkedGroup
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import CancelWorkflow, RetryWorkflow, SubmitWorkflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan
 from tests.machine_driver import apply_batch, reloaded
 
 SPEC = JobSpec("write")

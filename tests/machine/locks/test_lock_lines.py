@@ -8,13 +8,13 @@ from machine_replicas import dump
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.feature_level_support import LEVEL_7, LEVEL_8
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.jobs.links.commands import LinkedGroup
-from cluster.machine.locks import SizeLock
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import KeyJobs
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet, LinkedGroup
+from cluster.machine.stored.locks.commands import SizeLock
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests import nightly
 from tests.machine_driver import tell
 

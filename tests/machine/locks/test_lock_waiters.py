@@ -3,11 +3,12 @@
 import pytest
 
 from cluster.machine import commands as c
-from cluster.machine import locks
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.state import State
+from cluster.machine.stored.locks import resource_type as locks_resource_type
+from cluster.machine.stored.locks.commands import AcquireLock, ReleaseLock, RenewLock, SizeLock
+from cluster.machine.stored.locks.tables import locks
 from tests.machine_driver import tell
 
 
@@ -66,7 +67,9 @@ def test_a_resized_lock_admits_waiters_only_to_free_places() -> None:
 
 def test_a_released_lock_makes_room_in_a_full_table(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "LOCKS_MAX", 2)
+    monkeypatch.setattr(locks_resource_type, "LOCKS_MAX", 2)
     monkeypatch.setattr(locks, "LOCKS_SHARE", 1)
+    monkeypatch.setattr(locks_resource_type, "LOCKS_SHARE", 1)
     state = State()
     tell(state, c.RaiseLevel(HIGHEST_LEVEL), *(AcquireLock(name, "ann", 9_000) for name in "ab"))
     assert tell(state, AcquireLock("door", "ann", 9_000)) == [Rejected.FULL]

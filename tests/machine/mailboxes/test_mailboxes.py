@@ -5,12 +5,12 @@ from machine_undo import begun, tell
 
 from cluster.machine import commands as c
 from cluster.machine import snapshot
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
-from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.table import ENDED_KEPT_MS
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.mailboxes.commands import SendMessage
+from cluster.machine.stored.mailboxes.tables import ENDED_KEPT_MS
 
 SUBMIT = c.SubmitJobs([c.JobGroup(JobSpec("chat"), [b"{}"] * 3)])
 SEND = SendMessage(2, "default", "topic", b"1")

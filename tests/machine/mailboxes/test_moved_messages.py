@@ -8,26 +8,23 @@ from msgspec.structs import replace
 from cluster.machine import commands as c
 from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.durable.step_journal import (
-    COMPLETED,
+from cluster.machine.feature_level_support import level_needed
+from cluster.machine.reducers.nodes.ids_after_restore import failover_command
+from cluster.machine.reducers.splits.cross_tenant_references import find_split_blockers
+from cluster.machine.state import State
+from cluster.machine.stored.durable.commands import (
     AdvanceFunctions,
     Await,
     GiveBack,
     Publish,
-    Record,
     Reply,
     Save,
-    Wait,
 )
-from cluster.machine.feature_level_support import level_needed
-from cluster.machine.ids_after_restore import failover_command
-from cluster.machine.jobs.links.commands import Callback, LinkedGroup
-from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.senders_job import SendersJob
-from cluster.machine.mailboxes.table import TOPIC_PREFIX
-from cluster.machine.shared_value_types import JobChanges, JobSpec
-from cluster.machine.splitting.cross_tenant_references import find_split_blockers
-from cluster.machine.state import State
+from cluster.machine.stored.durable.rows import COMPLETED, Record, Wait
+from cluster.machine.stored.jobs.rows import Callback, JobChanges, JobSpec, LinkedGroup
+from cluster.machine.stored.mailboxes.commands import SendMessage
+from cluster.machine.stored.mailboxes.rows import SendersJob
+from cluster.machine.stored.mailboxes.tables import TOPIC_PREFIX
 from cluster.recovery.stored_items import import_commands, stored_items
 from cluster.recovery.tail import Tail
 from tests.machine_driver import reloaded

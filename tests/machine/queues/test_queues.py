@@ -5,13 +5,16 @@ from typing import Any
 from machine_replicas import book, dump
 
 from cluster.machine import commands as c
-from cluster.machine import queue_and_task_controls, snapshot
-from cluster.machine.access.tenant_task_names import qualified_task_name
-from cluster.machine.command_results import DONE, NONE_REFUSED, AssignedIds, Rejected, Settled
+from cluster.machine import snapshot
+from cluster.machine.base.command_results import DONE, NONE_REFUSED, AssignedIds, Rejected, Settled
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_9
-from cluster.machine.queue_and_task_controls import Control
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.queues import controls
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.queues import resource_type as queues_resource_type
+from cluster.machine.stored.queues.rows import Control
+from cluster.machine.stored.tenants.task_names import qualified_task_name
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import tell
 
 WORKER = WorkerSpec("w", 99, ("*",), ("mail", "report"))
@@ -72,7 +75,8 @@ def test_setting_time_back_also_moves_the_start_of_a_pause() -> None:
 
 
 def test_names_are_bounded(monkeypatch: Any) -> None:
-    monkeypatch.setattr(queue_and_task_controls, "CONTROLS_MAX", 1)
+    monkeypatch.setattr(controls, "CONTROLS_MAX", 1)
+    monkeypatch.setattr(queues_resource_type, "CONTROLS_MAX", 1)
     state = raised()
     two = [c.SetControl("task", name, True) for name in ("a", "b")]
     assert tell(state, *two) == [DONE, Rejected.FULL]

@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from cluster.machine import invariants
 from cluster.machine.apply import apply
+from cluster.machine.base.command_results import Rejected, Result, ScheduleSaved
 from cluster.machine.base.schedule_timing_types import MissedRange, TimingPlan, Trigger
-from cluster.machine.command_results import Rejected, Result, ScheduleSaved
 from cluster.machine.commands import (
     Batch,
     Command,
@@ -18,9 +18,9 @@ from cluster.machine.commands import (
 )
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import BASE_LEVEL, HIGHEST_LEVEL
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.machine.tables import ScheduleRow
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.schedules.rows import ScheduleRow
 
 PLAN = TimingPlan((Trigger(every_ms=1_000),))
 OTHER = TimingPlan((Trigger(every_ms=2_000),))

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from cluster.machine.schedules.recent_history import record_event
+from cluster.machine.reducers.schedules.recent_history import record_event
 from cluster.machine.state import State
 from tests.machine_driver import apply_batch
 

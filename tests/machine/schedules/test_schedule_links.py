@@ -8,11 +8,10 @@ from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
-from cluster.machine.jobs.links.commands import Callback, Needs
-from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import Callback, JobKey, JobSpec, KeySet, Needs
+from cluster.machine.stored.limits.commands import SetLimit
+from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import tell
 
 PLAN = TimingPlan((Trigger("* * * * *"),))

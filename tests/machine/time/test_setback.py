@@ -10,18 +10,20 @@ from machine_values import NUMBER_MAX, Move
 
 from cluster.machine import commands as c
 from cluster.machine import invariants
+from cluster.machine.base.command_results import DONE, Rejected, Result
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.base.schedule_timing_types import MissedRange, TimingPlan, Trigger
-from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.commands import FireDatedSchedule
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.schedules.early_runs import split_off_early_runs
+from cluster.machine.reducers.time import state_timestamp_correction
 from cluster.machine.state import State
-from cluster.machine.tables import Job, ScheduleRow
-from cluster.machine.time import state_timestamp_correction
-from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
-from cluster.machine.time.state_timestamp_correction import split_off_early_runs
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.schedules.commands import FireDatedSchedule
+from cluster.machine.stored.schedules.rows import ScheduleRow
+from cluster.machine.stored.time.replicated_timers import OVERDUE_GRACE_MS
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.tables import Job
 
 numbers = st.integers(0, NUMBER_MAX)
 moves = st.builds(Move, st.integers(0, len(KINDS) - 1), numbers, numbers, numbers, numbers)

@@ -15,19 +15,19 @@ from machine_values import NUMBER_MAX, Move
 from cluster.history.job_rows_to_records import to_history_record
 from cluster.machine import commands as c
 from cluster.machine import views
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
-from cluster.machine.command_results import Rejected
-from cluster.machine.durable.step_journal import TRIED
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import CancelWithoutCleanUp
-from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.durable.rows import TRIED
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import CancelWithoutCleanUp
+from cluster.machine.stored.jobs.rows import Callback, Dependency, JobSpec, LinkedGroup
+from cluster.machine.stored.undo.commands import Undo
+from cluster.machine.stored.undo.tables import BYTES_MAX, RETENTION_MS
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan
 from cluster.machine.tables import Job
-from cluster.machine.undo.commands import Undo
-from cluster.machine.undo.log import BYTES_MAX, RETENTION_MS
-from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from tests import machine_driver, nightly
 
 FOLLOWING = ("callbacks", "workflows")
@@ -266,7 +266,7 @@ def test_undo_restores_a_deleted_schedule() -> None:
 
 def test_the_undo_log_is_limited_in_size_and_age(monkeypatch: pytest.MonkeyPatch) -> None:
     state, log = begun(), None
-    monkeypatch.setattr("cluster.machine.undo.log.BYTES_MAX", 3_000)
+    monkeypatch.setattr("cluster.machine.stored.undo.tables.BYTES_MAX", 3_000)
     assert BYTES_MAX > 3_000
     undo_id = opened(state)
     for _ in range(3):

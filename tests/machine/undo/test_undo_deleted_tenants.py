@@ -5,12 +5,11 @@ from machine_replicas import dump
 from machine_undo import begun, opened, tell, undo_all
 
 from cluster.machine import commands as c
-from cluster.machine.access.tenants import DropTenant
-from cluster.machine.command_results import Rejected
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_11
-from cluster.machine.jobs.links.commands import Callback, LinkedGroup
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import Callback, JobSpec, LinkedGroup
+from cluster.machine.stored.tenants.commands import DropTenant
 
 GREEN, OTHERS = JobSpec("work", "green.mail"), JobSpec("work", "greenhouse.mail")
 PRIVATE = b'"private"'

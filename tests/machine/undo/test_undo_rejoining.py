@@ -4,25 +4,16 @@ import pytest
 from machine_undo import begun, opened, tell, undo_all
 
 from cluster.machine import commands as c
-from cluster.machine.command_results import Rejected
-from cluster.machine.durable.step_journal import (
-    SLEPT,
-    AdvanceFunctions,
-    Await,
-    Call,
-    Leave,
-    Record,
-    Save,
-    Wait,
-)
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import CancelWithoutCleanUp
-from cluster.machine.jobs.links.commands import Callback, LinkedGroup
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.reducers.undo.job_restoration import predict_unrestorable
 from cluster.machine.state import State
-from cluster.machine.undo.job_restoration import predict_unrestorable
-from cluster.machine.workflows.commands import Edge, LimitFanOuts, StepPlan, SubmitWorkflow
-from cluster.machine.workflows.table import RUNNING, Workflow
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Await, Call, Leave, Save
+from cluster.machine.stored.durable.rows import SLEPT, Record, Wait
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import CancelWithoutCleanUp
+from cluster.machine.stored.jobs.rows import Callback, JobSpec, LinkedGroup
+from cluster.machine.stored.workflows.commands import LimitFanOuts, SubmitWorkflow
+from cluster.machine.stored.workflows.rows import RUNNING, Edge, StepPlan, Workflow
 
 SPEC = JobSpec("ship")
 PAID = StepPlan("pay", JobSpec("pay"), (b"",), undo=Callback(JobSpec("refund")))

@@ -11,9 +11,9 @@ from machine_values import NUMBER_MAX, Move
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import (
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.requirements import (
     Wants,
     amount_of,
     meets_requirements,

@@ -7,11 +7,12 @@ from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.effects import Finished
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9, LEVEL_11
-from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.undo.commands import BeginUndo, Undo
-from cluster.machine.workers.attempt_cost import Spent, Use, price_of
+from cluster.machine.stored.jobs.attempt_cost import Spent, Use, price_of
+from cluster.machine.stored.jobs.commands import MeasureJobs
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.undo.commands import BeginUndo, Undo
+from cluster.machine.stored.workers.rows import WorkerSpec
 from quorate.wire.parsing.worker_price_label import format_price, parse_price_micros
 from tests.machine_driver import apply_batch, reloaded
 

@@ -6,8 +6,9 @@ from cluster.machine import commands as c
 from cluster.machine import snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.invariants import check_invariants
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 
 def book(state: State, *commands: c.Command) -> None:

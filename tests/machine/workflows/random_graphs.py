@@ -6,19 +6,17 @@ from machine_workflows import random_plans, tell
 from msgspec.structs import replace
 
 from cluster.machine import commands as c
-from cluster.machine.published_event_table import SendEvent
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import (
+from cluster.machine.stored.hooks.commands import SendEvent
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workflows.commands import (
     CancelWorkflow,
-    Edge,
     MarkStep,
     PauseWorkflow,
     RerunSteps,
     RetryWorkflow,
-    StepPlan,
-    Wait,
 )
+from cluster.machine.stored.workflows.rows import Edge, StepPlan, Wait
 
 
 def plans_of(rng: random.Random) -> tuple[StepPlan, ...]:

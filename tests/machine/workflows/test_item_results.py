@@ -16,10 +16,10 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.jobs import lifecycle
+from cluster.machine.reducers.workflows import advancing, step_readiness, views
 from cluster.machine.state import State
-from cluster.machine.workflows import advancing, item_results, step_readiness, views
-from cluster.machine.workflows.commands import (
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.workflows.commands import (
     CancelWorkflow,
     EvictWorkflows,
     MarkStep,
@@ -27,9 +27,10 @@ from cluster.machine.workflows.commands import (
     RerunSteps,
     RerunWithGraph,
     RetryWorkflow,
-    StepPlan,
     SubmitWorkflow,
 )
+from cluster.machine.stored.workflows.rows import StepPlan
+from cluster.machine.stored.workflows.tables import item_results
 from cluster.state_memory.spilling import Spiller
 from tests import nightly
 

@@ -9,10 +9,11 @@ from msgspec.structs import replace
 from random_graphs import by_hand, move, plans_of, with_teardowns
 
 from cluster.machine import commands as c
-from cluster.machine.durable.repair_decisions import WorkflowDecision, workflow_checksum
-from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
+from cluster.machine.reducers.journals.repair_decisions import workflow_checksum
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import (
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Save
+from cluster.machine.stored.durable.rows import COMPLETED, Record, WorkflowDecision
+from cluster.machine.stored.workflows.commands import (
     RerunSteps,
     RerunWithGraph,
     RetryWorkflow,

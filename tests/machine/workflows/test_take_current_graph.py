@@ -6,9 +6,11 @@ from machine_workflows import tell
 from cluster.machine import commands as c
 from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.invariants import check_invariants
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow, TakeCurrentGraph
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow, TakeCurrentGraph
+from cluster.machine.stored.workflows.rows import Edge, StepPlan
 
 FETCH = StepPlan("fetch", JobSpec("fetch"), (b"1",))
 OLD, NEW = ((FETCH, StepPlan(each, JobSpec(each), (b"1",), (), (Edge(0),))) for each in "ab")

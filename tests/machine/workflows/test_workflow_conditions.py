@@ -10,19 +10,12 @@ from machine_workflows import raised, run, tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import (
-    MAP_ITEM_REF,
-    Edge,
-    RetryWorkflow,
-    StepPlan,
-    SubmitWorkflow,
-    Wait,
-)
-from cluster.machine.workflows.output_conditions import Condition, unmet_conditions
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workflows.commands import RetryWorkflow, SubmitWorkflow
+from cluster.machine.stored.workflows.output_conditions import Condition, unmet_conditions
+from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan, Wait, Workflow
 
 OUTPUT = {"n": 3, "x": 2.5, "name": "ann", "ok": True, "a/b": {"~": [0, {"c": None}]}, "list": [1]}
 

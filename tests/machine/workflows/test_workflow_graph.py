@@ -15,19 +15,16 @@ from cluster.machine import invariants, snapshot
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_7
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.workflows import advancing, event_delivery
+from cluster.machine.reducers.workflows import step_readiness as judging
+from cluster.machine.reducers.workflows.step_readiness import StepVerdict
 from cluster.machine.state import State
-from cluster.machine.workflows import advancing, event_delivery
-from cluster.machine.workflows import step_readiness as judging
-from cluster.machine.workflows.commands import (
-    Edge,
-    StepPlan,
-    SubmitWorkflow,
-)
-from cluster.machine.workflows.dag_index import Graph
-from cluster.machine.workflows.step_readiness import StepVerdict
-from cluster.machine.workflows.table import Workflow
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.dag_index import Graph
+from cluster.machine.stored.workflows.rows import Edge, StepPlan, Workflow
 from tests import nightly
 
 advance = advancing.advance

@@ -17,23 +17,20 @@ from cluster.machine import invariants, snapshot
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.feature_level_support import LEVEL_7
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.jobs.storage.submit_commands import JobGroup, SubmitJobs
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.workflows import advancing as items
+from cluster.machine.reducers.workflows import submit_pause_cancel_retry
 from cluster.machine.state import State
-from cluster.machine.workflows import advancing as items
-from cluster.machine.workflows import submit_pause_cancel_retry
-from cluster.machine.workflows.commands import (
-    MAP_ITEM_REF,
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import SubmitJobs
+from cluster.machine.stored.jobs.rows import Callback, JobGroup, JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import (
     CancelWorkflow,
-    Edge,
     LimitFanOuts,
     RetryWorkflow,
-    StepPlan,
     SubmitWorkflow,
-    outcome_ref,
 )
+from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan, outcome_ref
 from cluster.state_memory.spilling import Spiller
 from tests import nightly
 

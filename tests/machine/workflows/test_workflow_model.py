@@ -10,9 +10,9 @@ from workflow_model import Step, end_of, ends_of, plans, random_steps
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import RetryWorkflow, SubmitWorkflow
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.workflows.commands import RetryWorkflow, SubmitWorkflow
 from tests import nightly
 
 

@@ -9,17 +9,11 @@ from random_graphs import by_hand, finish_jobs, move, plans_of, with_teardowns
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.jobs import lifecycle
-from cluster.machine.published_event_table import SendEvent
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import (
-    MAP_ITEM_REF,
-    Edge,
-    PauseWorkflow,
-    RerunSteps,
-    StepPlan,
-    SubmitWorkflow,
-)
+from cluster.machine.stored.hooks.commands import SendEvent
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workflows.commands import PauseWorkflow, RerunSteps, SubmitWorkflow
+from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan
 
 
 @pytest.mark.extended

@@ -9,23 +9,14 @@ from machine_workflows import raised, tell
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18, LEVEL_19
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import JobPostponement
-from cluster.machine.jobs.dead_letters import RetryJobs
-from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.reducers.workflows.views import end_reason
+from cluster.machine.reducers.workflows.which_failures_are_handled import TIMEOUT_REASON
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import (
-    MAP_ITEM_REF,
-    CancelWorkflow,
-    Edge,
-    RetryWorkflow,
-    StepPlan,
-    SubmitWorkflow,
-)
-from cluster.machine.workflows.table import Workflow
-from cluster.machine.workflows.views import end_reason
-from cluster.machine.workflows.which_failures_are_handled import TIMEOUT_REASON
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.commands import JobPostponement, RetryJobs
+from cluster.machine.stored.jobs.rows import Callback, JobSpec
+from cluster.machine.stored.workflows.commands import CancelWorkflow, RetryWorkflow, SubmitWorkflow
+from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan, Workflow
 
 TIMEOUT_MS = 60_000
 REFUND = Callback(JobSpec("refund"))

@@ -6,13 +6,14 @@ from machine_workflows import tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.command_results import Submitted
+from cluster.machine.base.command_results import Submitted
 from cluster.machine.feature_level_support import LEVEL_9
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import Edge, PauseWorkflow, StepPlan, SubmitWorkflow, Wait
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import Callback, JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import PauseWorkflow, SubmitWorkflow
+from cluster.machine.stored.workflows.rows import Edge, StepPlan, Wait
 
 DAY_MS = 86_400_000
 

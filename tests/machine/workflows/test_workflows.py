@@ -8,20 +8,14 @@ from machine_workflows import WORKER, raised, run, tell
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
-from cluster.machine.jobs.links.commands import Callback, Needs
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.reducers.workflows import advancing
 from cluster.machine.state import State
-from cluster.machine.workflows import advancing, table
-from cluster.machine.workflows.commands import (
-    MAP_ITEM_REF,
-    CancelWorkflow,
-    Edge,
-    RetryWorkflow,
-    StepPlan,
-    SubmitWorkflow,
-)
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import Callback, JobKey, JobSpec, KeySet, Needs
+from cluster.machine.stored.workers.rows import WorkerSpec
+from cluster.machine.stored.workflows.commands import CancelWorkflow, RetryWorkflow, SubmitWorkflow
+from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan
+from cluster.machine.stored.workflows.tables import workflows
 
 
 @pytest.mark.slow
@@ -102,7 +96,7 @@ def test_a_compensation_uses_the_queue_of_its_step_if_its_own_is_not_served(
 
 
 def test_the_oldest_finished_workflows_are_pruned(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(table, "KEPT_MAX", 2)
+    monkeypatch.setattr(workflows, "KEPT_MAX", 2)
     state = raised()
     for name in "abc":
         plan = StepPlan("s", JobSpec("s", max_retries=0), (b"1",))
@@ -125,7 +119,7 @@ def finish_workflows(state: State, names: str, *fails: str) -> str:
 
 @pytest.mark.parametrize("level", [12, HIGHEST_LEVEL])
 def test_a_dead_letter_keeps_its_workflow(monkeypatch: pytest.MonkeyPatch, level: int) -> None:
-    monkeypatch.setattr(table, "KEPT_MAX", 2)
+    monkeypatch.setattr(workflows, "KEPT_MAX", 2)
     state = State()
     tell(state, c.RaiseLevel(level), c.RegisterWorker(WORKER))
     finish_workflows(state, "A", "a")
@@ -144,7 +138,7 @@ def test_a_dead_letter_keeps_its_workflow(monkeypatch: pytest.MonkeyPatch, level
 def test_completed_workflows_are_evicted_first_but_keep_a_part(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(table, "KEPT_MAX", 8)
+    monkeypatch.setattr(workflows, "KEPT_MAX", 8)
     state = raised()
     finish_workflows(state, "ABCDEFGHIJ", "a")
     tell(state, c.PurgeDead([*state.tables.dead]))

@@ -16,7 +16,7 @@ import pytest
 from chaos.live.processes import free_range
 from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE
 from cluster.consensus.members.data_folder_identity import encode_identity, new_identity
-from cluster.machine.cells import ID_RANGE_BITS
+from cluster.machine.stored.cells.tables import ID_RANGE_BITS
 from quorate import Client, Conflict
 from quorate.cli.options import UsageError
 from quorate.cli.processes import dev_cluster

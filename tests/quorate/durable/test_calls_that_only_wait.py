@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cluster.machine.durable import idle_jobs
+from cluster.machine.reducers.journals import idle_jobs
 from cluster.services.problems import undos
 from quorate import Context, EndedJob, Retry, RetryLater, Scheduler
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts

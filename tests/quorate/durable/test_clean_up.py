@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cluster.machine.schedules.overlap import REPLACED_TEXT
+from cluster.machine.reducers.schedules.overlap import REPLACED_TEXT
 from quorate import (
     BeginAgain,
     Client,

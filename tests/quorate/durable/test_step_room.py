@@ -10,7 +10,7 @@ import pytest
 
 from cluster.actors import durable_step_backpressure as step_room
 from cluster.actors.maintenance import dead_letter_pruner
-from cluster.machine.durable import table
+from cluster.machine.stored.durable.tables import functions
 from quorate import Context, JobFailed, NonRetryable, Scheduler, Worker
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.testing import local_node
@@ -24,7 +24,7 @@ TEXT = "x" * 200  # With its record it takes a hundredth of the limit.
 async def app(
     monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> AsyncIterator[Scheduler]:
-    monkeypatch.setattr(table, "BYTES_MAX", LIMIT_BYTES)
+    monkeypatch.setattr(functions, "BYTES_MAX", LIMIT_BYTES)
     monkeypatch.setattr(step_room, "PAUSE_SECONDS_MIN", 0.2)
     monkeypatch.setattr(dead_letter_pruner, "CHECK_EVERY_MS", 0)
     async with local_node(**getattr(request, "param", {})) as url:
@@ -111,7 +111,7 @@ async def test_every_step_that_ran_is_saved_when_a_function_reaches_the_limit(
         await (await app.submit("simulate")).result(30)  # The only slot is free.
         assert len(json.loads(await get(app, f"/v1/jobs/{job.id}/steps"))["items"]) == len(paid)
         assert "no further step starts" in await get(app, "/readyz")
-        monkeypatch.setattr(table, "BYTES_MAX", 10 * LIMIT_BYTES)
+        monkeypatch.setattr(functions, "BYTES_MAX", 10 * LIMIT_BYTES)
         await job.result(30)
     assert paid == [*range(100)]
 
@@ -130,12 +130,12 @@ async def test_a_result_that_does_not_fit_waits_without_its_slot(
     async def plain() -> int:
         return len(paid)
 
-    monkeypatch.setattr(table, "BYTES_MAX", 300)
+    monkeypatch.setattr(functions, "BYTES_MAX", 300)
     async with Worker(app, slots=1):
         job = await large.submit()
         await eventually(lambda: asyncio.sleep(0, paid))
         assert await (await plain.submit()).result(30) == 1
-        monkeypatch.setattr(table, "BYTES_MAX", 10 * LIMIT_BYTES)
+        monkeypatch.setattr(functions, "BYTES_MAX", 10 * LIMIT_BYTES)
         assert await job.result(30) == 100
     assert paid == [1]
 

@@ -14,7 +14,7 @@ from msgspec import UNSET, Raw, json
 from observed_nodes import ObservedCluster, simulation
 
 from cluster.history.background_writer import HistoryReaders
-from cluster.machine.jobs.description_and_metadata import decode_notes
+from cluster.machine.stored.jobs.tables.notes import decode_notes
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.sending_job import NAMED_PARENTS
 from cluster.services.erasures import job_search

@@ -12,7 +12,7 @@ from erasure_stories import ALICE, everything, post, start_with_echo, two_steps
 from observed_nodes import ObservedCluster, simulation
 
 from cluster.actors.payloads.referenced_file_scan import _scan
-from cluster.machine.erasures.table import erasures
+from cluster.machine.reducers.erasures.views import erasures
 from cluster.services.erasures import large_files
 from cluster.services.store import cleanup, name_prefixes
 from quorate import Context, NonRetryable, OutcomeUnknown, SyncClient

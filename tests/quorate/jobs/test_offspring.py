@@ -60,7 +60,7 @@ async def test_retrying_a_parent_reruns_its_failed_children(app: Scheduler) -> N
 async def test_a_retry_finds_child_workflows_that_were_evicted_from_the_state(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.machine.workflows.table.KEPT_MAX", 1)
+    monkeypatch.setattr("cluster.machine.stored.workflows.tables.workflows.KEPT_MAX", 1)
     runs: list[int] = []
     load = app.workflow("load")
 

@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 
 from cluster.api.workers.stream_websocket import WorkerConnection
-from cluster.machine.limits.rate_limiters import RateLimiters
-from cluster.machine.limits.table import LimitSubject, Rate
+from cluster.machine.stored.limits.rows import LimitSubject, Rate
+from cluster.machine.stored.limits.tables.rate_limiters import RateLimiters
 from quorate import BeginAgain, Context, JobFailed, NonRetryable, RetryLater, Scheduler, SyncContext
 from quorate.wire import frames
 from quorate.worker.actual_cost_reporting import CostReporter

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cluster.machine.base.schedule_timing_types import Window
-from cluster.machine.queue_and_task_controls import Control
+from cluster.machine.stored.queues.rows import Control
 from cluster.policy.queue_windows import closed_until_ms
 from quorate import Context, EndedJob, NonRetryable, Scheduler
 from quorate.errors import ValidationError

@@ -130,7 +130,7 @@ async def test_nested_calls_whose_keys_are_not_kept_do_not_run_again(
     shop: Shop, form: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if form == "too many":
-        monkeypatch.setattr("cluster.machine.durable.key_seeds.NESTED_BYTES_MAX", 10)
+        monkeypatch.setattr("cluster.machine.reducers.durable.key_seeds.NESTED_BYTES_MAX", 10)
     await fail_after_nested_calls(shop, form)
     keys = {*shop.keys["charge"]}
     with pytest.raises(Conflict, match="--keep-steps"):

@@ -11,8 +11,8 @@ from unittest.mock import DEFAULT, patch
 import pytest
 from repair_commands import advice, begin_order, command, fail_once, keys, start_billing
 
-from cluster.machine.durable.step_journal import Trim
-from cluster.machine.undo.job_restoration import plan_restoration
+from cluster.machine.reducers.undo.job_restoration import plan_restoration
+from cluster.machine.stored.durable.rows import Trim
 from cluster.services.repairs import undo_plans
 from cluster.services.repairs.job_repairs import JobRepairs
 from cluster.services.repairs.workflow_plans import WorkflowPlan
@@ -354,20 +354,20 @@ async def test_a_step_before_the_failed_step_needs_a_remedy(shop: Shop, remedy: 
 
 async def test_the_reducer_follows_a_decision_without_its_own_rules(shop: Shop) -> None:
     await begin_order(shop)
-    rules = "cluster.machine.jobs.dead_letters"
+    rules = "cluster.machine.reducers.dead_letters.retry_and_purge"
     with patch(f"{rules}.obstacle_of") as obstacle, patch(f"{rules}.plan_retry") as plan:
         await shop.retry(from_step="charge")
     assert (obstacle.called, plan.called, keys(shop)) == (False, False, {"charge": 2})
 
 
 def watch(rule: str) -> Any:
-    path = f"cluster.machine.{rule}"
+    path = f"cluster.machine.reducers.{rule}"
     return patch(path, wraps=resolve_name(path))
 
 
 async def test_the_leader_decides_a_clone(shop: Shop) -> None:
     await begin_order(shop)
-    with watch("durable.steps_kept_on_retry.plan_trim") as rule:
+    with watch("journals.steps_kept_on_retry.plan_trim") as rule:
         code, _ = await command(shop, f"jobs clone {shop.job.id} --from ship")
     assert (code, rule.called, shop.done) == (0, False, ["charge"])
 

@@ -11,7 +11,7 @@ import pytest
 
 from cluster.machine import snapshot
 from cluster.machine.invariants import check_invariants
-from cluster.machine.schedules import ledger
+from cluster.machine.stored.schedules import rows as schedules_rows
 from quorate import Client, Context, QuorateError, Scheduler, sensors
 from quorate.cli import main
 from quorate.errors import Conflict
@@ -330,7 +330,7 @@ async def test_a_sensor_does_not_take_a_trimmed_date_that_was_skipped_for_a_succ
 async def test_a_skip_releases_the_dates_that_wait_in_order(
     days: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ledger, "UNSETTLED_MAX", 3)
+    monkeypatch.setattr(schedules_rows, "UNSETTLED_MAX", 3)
     shop = Shop()
     shop.add("balances", "0 0 * * *", depends_on_past=True, keep_runs=2)
     shop.broken = {"balances 04 00", "balances 05 00"}

@@ -22,7 +22,7 @@ from msgspec import Raw
 
 from cluster.actors.payloads.encryption_envelopes import TEXT, TenantCipher
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.ending.outcome_json_for_dependents import escape_for_payload
+from cluster.machine.reducers.jobs.ending.outcome_json_for_dependents import escape_for_payload
 from cluster.services.base import decoding
 from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker, outside_tenant
 from quorate.cli.options import UsageError

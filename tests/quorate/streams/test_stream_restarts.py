@@ -6,7 +6,7 @@ from typing import Literal
 import pytest
 
 from cluster.actors.workers.stream_chunks import interrupted_steps
-from cluster.machine.durable.step_journal import COMPLETED, Function, Record
+from cluster.machine.stored.durable.rows import COMPLETED, Function, Record
 from quorate import BeginAgain, Context, NonRetryable, Restart, Scheduler, Worker
 from quorate.testing import local_node
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cluster.machine.durable import streamed_calls
+from cluster.machine.stored.durable.tables import streamed_calls
 from quorate import (
     BeginAgain,
     Context,

@@ -15,9 +15,9 @@ import quorate
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
-from cluster.machine.cells import ID_RANGE_BITS
-from cluster.machine.ids_after_restore import failover_command
-from cluster.machine.upgrade_restore_clock_commands import SetPublicIdSecret
+from cluster.machine.reducers.nodes.ids_after_restore import failover_command
+from cluster.machine.stored.cells.tables import ID_RANGE_BITS
+from cluster.machine.stored.nodes.commands import SetPublicIdSecret
 from quorate import Context, NotFound, Scheduler, Worker
 from quorate.testing import ContextStub, eager, local_node
 from quorate.wire.public_ids import cell_number_of, cipher_of

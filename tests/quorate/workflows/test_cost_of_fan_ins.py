@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from cluster.machine.workflows import item_results
+from cluster.machine.stored.workflows.tables import item_results
 from cluster.services.base import pagination
 from cluster.services.jobs import items_of_map_steps
 from quorate import Results, Scheduler

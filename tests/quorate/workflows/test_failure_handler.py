@@ -12,7 +12,8 @@ from observed_nodes import ObservedCluster, simulation
 
 from cluster.actors.applications.graph_differences import step_code
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
+from cluster.machine.stored.workflows.commands import SubmitWorkflow
+from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.workflows.rebuild_submit_request import rebuild_request
 from cluster.services.workflows.validate_and_plan_steps import build_step_plans
 from cluster.settings import Settings

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cluster.machine.workflows import advancing
+from cluster.machine.reducers.workflows import advancing
 from cluster.services.jobs import items_of_map_steps
 from quorate import Conflict, NotFound, Scheduler
 from quorate.cli.templates.commands import _wait_for_outcome
@@ -197,7 +197,7 @@ async def test_a_fan_out_is_last_if_its_reader_was_skipped(site: Site) -> None:
 
 
 async def test_an_evicted_run_raises(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cluster.machine.workflows.table.KEPT_MAX", 1)
+    monkeypatch.setattr("cluster.machine.stored.workflows.tables.workflows.KEPT_MAX", 1)
     failing_once(site, [2])
     async with site.ended_run():
         for key in ("first", "second"):

@@ -416,7 +416,7 @@ async def test_a_step_reads_the_results_of_all_items_by_page() -> None:
 async def test_an_evicted_run_can_be_viewed_through_its_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("cluster.machine.workflows.table.KEPT_MAX", 1)
+    monkeypatch.setattr("cluster.machine.stored.workflows.tables.workflows.KEPT_MAX", 1)
     async with local_node() as url:
         app = Scheduler(url, name="shop", retry_seconds=10)
         flow = app.workflow("order")

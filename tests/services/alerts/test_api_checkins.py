@@ -6,9 +6,10 @@ import pytest
 from api_fakes import Api
 
 from cluster.actors.alerts.evaluator import defer_unreported_checkins
+from cluster.machine.base.clock_correction import ClockCorrection
 from cluster.machine.base.schedule_timing_types import TimingPlan
-from cluster.machine.checkins import Checkin, Checkins
-from cluster.machine.time.correct_one_timestamp import ClockCorrection
+from cluster.machine.stored.alerts.rows import Checkin
+from cluster.machine.stored.alerts.tables import Checkins
 
 HOUR_MS = 3_600_000
 HOURLY = {"schedule": "30 * * * *", "grace_seconds": 600, "longest_seconds": 1200}

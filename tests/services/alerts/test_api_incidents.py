@@ -7,7 +7,7 @@ from api_fakes import Api
 from tenants_rig import Tenants
 
 from cluster.actors.alerts.evaluator import AlertEvaluator
-from cluster.machine.alerts.table import MoveIncident
+from cluster.machine.stored.alerts.commands import MoveIncident
 
 
 async def test_only_an_operator_of_the_tenant_acknowledges(api: Api, tenants: Tenants) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from api_fakes import Api, stored_log
 
-from cluster.machine.task_declarations import declarations
+from cluster.machine.reducers.tasks.views import declarations
 from cluster.services.schedules.inherited_task_options import sync_task_defaults
 
 
@@ -48,7 +48,7 @@ async def test_private_queues_do_not_count_towards_the_size_of_a_tasks_options(a
 async def test_at_the_limit_the_oldest_queues_make_room_but_not_those_of_the_new_worker(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.machine.applications.reducers.QUEUES_MAX", 5)
+    monkeypatch.setattr("cluster.machine.reducers.deploys.versions.QUEUES_MAX", 5)
     for number in range(9, 0, -1):
         await start(api, "default", "shared", f"host-{number}")
         for queue in ("default", "shared", f"host-{number}", f"host-{min(number + 1, 9)}"):

@@ -8,8 +8,10 @@ from api_fakes import Api, until
 
 from cluster.api.workers.frame_codec import HEARTBEAT
 from cluster.api.workers.stream_websocket import FrameQueue
-from cluster.machine import broker_records
-from cluster.machine.broker_records import PutRecord, records_of
+from cluster.machine.reducers.broker import records as broker_records
+from cluster.machine.reducers.broker.records import records_of
+from cluster.machine.stored.broker import tables as broker_tables
+from cluster.machine.stored.broker.commands import PutRecord
 from cluster.services.broker import broadcasts, common, records
 
 RECORDS, BROADCASTS = "/v1/broker/records", "/v1/broker/broadcasts"
@@ -38,7 +40,7 @@ async def test_a_final_record_stays_until_it_expires(api: Api) -> None:
     assert await values(api, "a") == {"a": 2}
     api.node.wall.advance(2_000)
     assert await values(api, "a") == {}
-    api.node.wall.advance(broker_records.SWEEP_MS)
+    api.node.wall.advance(broker_tables.SWEEP_MS)
     await put(api, "b")
     table = records_of(api.node.raft.state)
     assert ([*table.by_name], table.by_sweep) == (["default.b"], {})
@@ -82,7 +84,7 @@ async def test_the_largest_tenant_loses_its_oldest_records_but_no_pinned_one(
     assert [*await values(api, *"abcdwxyz")] == [*"cdwxy"]
     assert "red.a" in records_of(api.node.raft.state).by_name
     assert (await read(api))["evicted"]
-    api.node.wall.advance(2 * broker_records.SWEEP_MS)
+    api.node.wall.advance(2 * broker_tables.SWEEP_MS)
     assert not (await read(api))["evicted"]
 
 
@@ -110,7 +112,7 @@ async def test_many_small_results_do_not_displace_the_records_that_have_no_copy(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(records, "MEMORY_BYTES_MAX", 2_600)  # five records
-    await put(api, "large", "x" * broker_records.SMALL_BYTES, final=True)
+    await put(api, "large", "x" * broker_tables.SMALL_BYTES, final=True)
     await put(api, "group")
     for name in "abcdef":
         await put(api, name, final=True)

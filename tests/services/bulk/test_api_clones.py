@@ -7,8 +7,8 @@ from api_fakes import Api
 
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.history.job_rows_to_records import needs_bytes
-from cluster.machine.jobs.ending.side_data_for_history import needs_of
-from cluster.machine.jobs.links.commands import Needs
+from cluster.machine.reducers.jobs.ending.side_data_for_history import needs_of
+from cluster.machine.stored.jobs.rows import Needs
 
 NEEDS = {
     "locks": ["db:42", "tape"],

@@ -9,7 +9,7 @@ import pytest
 from api_fakes import Api, serving
 from tenants_rig import Tenants
 
-from cluster.machine.durable.questions import questions
+from cluster.machine.reducers.durable.views import questions
 from cluster.machine.snapshot import dump
 
 SECRET = "their-own-business"

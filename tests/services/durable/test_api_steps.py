@@ -9,9 +9,10 @@ from api_fakes import Api, serving
 from msgspec import Raw
 
 from cluster.api.dashboard.job_count_event_stream import counts_of
-from cluster.machine.durable import table
-from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Wait
 from cluster.machine.snapshot import dump
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Await
+from cluster.machine.stored.durable.rows import Wait
+from cluster.machine.stored.durable.tables import functions
 from quorate.wire import durable as wire
 
 SECRET = "their-own-business"
@@ -78,7 +79,7 @@ async def test_repeated_moves_are_applied_once_even_after_refusals(
 ) -> None:
     steps = await started(api)
     assert await steps.say(steps.move("completed", name="a", value=1)) == [""]
-    monkeypatch.setattr(table, "BYTES_MAX", 3_000)
+    monkeypatch.setattr(functions, "BYTES_MAX", 3_000)
     large, small = (steps.move("completed", name=n, value="x" * n) for n in (2_900, 1))
     for _ in range(2):
         assert await steps.say(large, small) == ["steps_full", "again"]
@@ -92,7 +93,7 @@ async def test_repeated_moves_are_applied_once_even_after_refusals(
     too_long = steps.move("completed", name="x" * wire.NAME_BYTES_MAX)
     for move in (too_large, too_long):
         assert await steps.say(move) == ["payload_too_large"]
-    monkeypatch.setattr("cluster.machine.durable.step_and_wait_reducers.STEPS_MAX", 3)
+    monkeypatch.setattr("cluster.machine.reducers.durable.step_and_wait_reducers.STEPS_MAX", 3)
     assert await steps.say(steps.move("completed", name="c")) == ["too_many_steps"]
     assert await steps.say(small, {**small, "attempt": 2}) == ["", "stale_attempt"]
 

@@ -7,8 +7,8 @@ import pytest
 from tenants_rig import Tenants
 
 from cluster.machine import invariants
-from cluster.machine.command_results import Rejected
-from cluster.machine.erasures.resource_type import EraseWork
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.stored.erasures.commands import EraseWork
 from cluster.services.erasures import erasing, selection
 from quorate.wire.parsing.encoded_attributes import workflow_tag
 
@@ -267,7 +267,7 @@ async def test_the_document_and_the_routes_agree(api: Any) -> None:
 async def test_an_erasure_keeps_the_key_of_an_evicted_workflow(
     api: Any, monkeypatch: pytest.MonkeyPatch, is_erased: bool
 ) -> None:
-    monkeypatch.setattr("cluster.machine.workflows.table.KEPT_MAX", 1)
+    monkeypatch.setattr("cluster.machine.stored.workflows.tables.workflows.KEPT_MAX", 1)
 
     async def submit(key: str, user: str) -> Any:
         steps = [of(user) | {"id": "a"}]

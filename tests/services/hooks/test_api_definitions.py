@@ -7,8 +7,8 @@ import pytest
 from api_fakes import Api
 from tenants_rig import Tenants
 
-from cluster.machine.event_rules import PutRule, Rule
-from cluster.machine.incoming_webhooks import Hook, PutHook
+from cluster.machine.stored.hooks.commands import PutHook, PutRule
+from cluster.machine.stored.hooks.rows import Hook, Rule
 from quorate.wire.parsing.job_fields import TAGS_MAX
 
 HEADS: dict[str, dict[str, Any]] = {

@@ -7,8 +7,8 @@ import pytest
 from api_fakes import Api
 from tenants_rig import Tenants
 
-from cluster.machine import published_event_table
-from cluster.machine.durable import event_retention as retention
+from cluster.machine.reducers.durable import event_retention as retention
+from cluster.machine.stored.hooks import tables as hooks_tables
 
 APPROVAL = {"id": "ok", "wait_for": {"event": "approved", "consume": True}}
 RULE = {"event": "*", "job": {"name": "book", "queue": "few"}}
@@ -82,7 +82,7 @@ async def test_events_and_their_jobs_count_under_quotas(
 @pytest.mark.parametrize(
     ("module", "limit", "words"),
     [
-        (published_event_table, "BYTES", "limit of 3,900 bytes of events,"),
+        (hooks_tables, "BYTES", "limit of 3,900 bytes of events,"),
         (retention, "BYTES", "limit of 3,900 bytes of events that durable functions"),
     ],
 )
@@ -107,8 +107,8 @@ async def test_the_tenant_over_its_share_is_refused_before_any_job_starts(
 async def test_an_event_that_a_step_consumes_needs_no_room(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(published_event_table, "EVENTS_MAX", 0)
-    monkeypatch.setattr(published_event_table, "EVENTS_SHARE", 0)
+    monkeypatch.setattr(hooks_tables, "EVENTS_MAX", 0)
+    monkeypatch.setattr(hooks_tables, "EVENTS_SHARE", 0)
     await api("POST", "/v1/workflows", {"name": "f", "steps": [APPROVAL]})
     assert (await send(api, "approved", 1, "first")).json["delivered"] == 1
     assert "0 event names" in (await send(api, "approved", 1, "second")).json["detail"]

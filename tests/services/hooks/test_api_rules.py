@@ -7,7 +7,7 @@ import pytest
 from api_fakes import Api
 from tenants_rig import Tenants
 
-from cluster.machine import published_event_table
+from cluster.machine.stored.hooks import tables as hooks_tables
 
 
 async def rule(api: Api, name: str, event: str, **fields: Any) -> None:
@@ -88,8 +88,8 @@ async def test_a_repetition_is_answered_though_the_queue_is_full(api: Api) -> No
 async def test_an_event_that_cannot_be_kept_starts_nothing(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(published_event_table, "EVENTS_MAX", 1)
-    monkeypatch.setattr(published_event_table, "EVENTS_SHARE", 1)
+    monkeypatch.setattr(hooks_tables, "EVENTS_MAX", 1)
+    monkeypatch.setattr(hooks_tables, "EVENTS_SHARE", 1)
     await rule(api, "book", "b")
     assert len(await started(api, "b", 1)) == 1
     # The handled event makes room. This one starts no job, so it stays.

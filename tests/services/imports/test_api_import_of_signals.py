@@ -6,8 +6,8 @@ import pytest
 
 from cluster.machine import commands as c
 from cluster.machine import snapshot
-from cluster.machine.ids_after_restore import failover_command
-from cluster.machine.published_event_table import PublishEvent
+from cluster.machine.reducers.nodes.ids_after_restore import failover_command
+from cluster.machine.stored.hooks.commands import PublishEvent
 from cluster.node import Node
 from cluster.recovery.lost_signals import list_signals
 from cluster.recovery.report import list_losses

@@ -3,7 +3,7 @@
 import pytest
 from api_fakes import Api, FakeWorker, until
 
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 
 
 async def finish(api: Api, worker: FakeWorker, job_id: str, **how: object) -> None:

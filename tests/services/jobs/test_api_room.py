@@ -95,7 +95,7 @@ async def test_no_move_after_a_refused_one_is_applied_when_a_request_takes_two_c
 ) -> None:
     (job_id,) = await functions(api, 1)
     await api("PATCH", "/v1/queues/red.few", {"jobs_max": 2})
-    monkeypatch.setattr("cluster.machine.durable.step_and_wait_reducers.STEPS_MAX", 1)
+    monkeypatch.setattr("cluster.machine.reducers.durable.step_and_wait_reducers.STEPS_MAX", 1)
     closes = {"job_id": job_id, "attempt": 1, "number": 4, "kind": "close"}
     codes = await say(api, *(call(job_id, number) for number in (1, 2, 3)), closes)
     assert codes == ["", "too_many_steps", "again", "again"]

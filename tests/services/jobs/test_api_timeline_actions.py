@@ -6,9 +6,9 @@ import pytest
 from api_fakes import Api
 from tenants_rig import Tenants
 
-from cluster.machine.durable.step_journal import Function, Repair
-from cluster.machine.jobs import lifecycle
-from cluster.machine.shared_value_types import Attempt, JobSpec
+from cluster.machine.stored.durable.rows import Function, Repair
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.rows import Attempt, JobSpec
 from cluster.machine.views import JobView
 from cluster.services.jobs.rendering import timeline
 from cluster.services.jobs.stored_repairs_in_timeline import add_stored_repairs

@@ -4,7 +4,7 @@ import pytest
 from api_fakes import continuing, serving
 from tenants_rig import Tenants
 
-from cluster.machine.jobs.keys import outbox_deduplication
+from cluster.machine.stored.jobs.tables import outbox_deduplication
 
 JOBS = [{"name": "t", "payload": i} for i in range(3)]
 FULL = [{"name": "t", "queue": q} for q in ("a", "b", "b", "b")]

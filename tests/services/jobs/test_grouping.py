@@ -9,9 +9,9 @@ import pytest
 
 from cluster.api.jobs.batch_body import decode_batch
 from cluster.api.jobs.batch_responses import accepted_response
+from cluster.machine.base.command_results import Submitted
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.command_results import Submitted
-from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.machine.stored.jobs.rows import KeySet
 from cluster.services.access.principals import ANYBODY, PRINCIPAL
 from cluster.services.base.decoding import BodyDecoder
 from cluster.services.base.errors import ProblemError

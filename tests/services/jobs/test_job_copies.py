@@ -20,10 +20,10 @@ import quorate
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine import feature_level_support as levels
 from cluster.machine import snapshot, views
-from cluster.machine.jobs.links.tables import CALLBACKS
-from cluster.machine.jobs.storage.rows import JobExtra
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workers.capability_labels import REQUIRED
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.jobs.storage.rows import JobExtra
+from cluster.machine.stored.jobs.tables.links import CALLBACKS
+from cluster.machine.stored.workers.capability_labels import REQUIRED
 from quorate.clients.job_request_builder import DURATION_FIELDS, NeedsOptions
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL

@@ -12,8 +12,9 @@ from api_fakes import serving
 from tenants_rig import Tenants
 
 from cluster.machine import invariants
-from cluster.machine.mailboxes import table
+from cluster.machine.reducers.mailboxes import retention
 from cluster.machine.snapshot import dump
+from cluster.machine.stored.mailboxes import tables as mailboxes_tables
 from cluster.state_memory.spilling import RESIDENT_BYTES, Spiller
 
 SECRET = "their-own-business"
@@ -126,13 +127,13 @@ async def test_a_full_mailbox_refuses_senders_but_takes_replies(
     tenants: Tenants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job_id, message_id = await running(tenants, "x" * 500)
-    monkeypatch.setattr(table, "MAILBOX_BYTES_MAX", 2_100)
+    monkeypatch.setattr(mailboxes_tables, "MAILBOX_BYTES_MAX", 2_100)
     path = f"/v1/jobs/{job_id}/messages"
     assert (await tenants("red", "POST", path, {})).code == "mailbox_full"
     reply = {"kind": "reply", "wait": int(message_id), "value": "y" * 500}
     assert await moves(tenants, job_id, reply, {"kind": "again"}, first=2) == ["", ""]
     assert (await tenants("red", "POST", path, {})).json["status"] == "unread"
-    monkeypatch.setattr(table, "UNREAD_MAX", 1)
+    monkeypatch.setattr(mailboxes_tables, "UNREAD_MAX", 1)
     assert (await tenants("red", "POST", path, {})).code == "mailbox_full"
 
 
@@ -143,8 +144,8 @@ async def test_a_refused_message_submits_no_job(
         assert (await tenants("red", "POST", "/v1/messages", {"job": job})).code == "validation"
     wrong = {"job": JOB, "topic": "a b"}
     assert (await tenants("red", "POST", "/v1/messages", wrong)).code == "validation"
-    monkeypatch.setattr(table, "BYTES_MAX", 0)
-    monkeypatch.setattr(table, "BYTES_SHARE", 0)
+    monkeypatch.setattr(mailboxes_tables, "BYTES_MAX", 0)
+    monkeypatch.setattr(mailboxes_tables, "BYTES_SHARE", 0)
     assert (await tenants("red", "POST", "/v1/messages", {"job": JOB})).code == "mailbox_full"
     assert not tenants.api.node.raft.state.tables.jobs
 
@@ -160,7 +161,7 @@ async def test_a_full_queue_takes_messages_for_the_jobs_that_it_has(tenants: Ten
 async def test_mailboxes_of_finished_jobs_are_evicted_within_their_tenant(
     tenants: Tenants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "ENDED_BYTES_MAX", 5_000)
+    monkeypatch.setattr(retention, "ENDED_BYTES_MAX", 5_000)
     for who in ("blue", *["red"] * 5):
         job_id = (await tenants(who, "POST", "/v1/messages", {"job": JOB})).json["job_id"]
         await tenants(who, "POST", f"/v1/jobs/{job_id}/cancel", {})

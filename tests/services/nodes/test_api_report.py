@@ -11,7 +11,7 @@ import pytest
 from cluster.api.nodes.outcome_and_cost_report import escape_csv_cell
 from cluster.history import pruning_and_merging as upkeep
 from cluster.history.hourly_and_daily_totals import JobTotals
-from cluster.machine.workers.attempt_cost import Spent
+from cluster.machine.stored.jobs.attempt_cost import Spent
 from cluster.services.nodes.outcome_and_cost_report import _notes
 from quorate import Client, Scheduler, Worker
 from quorate.testing import local_node

@@ -5,7 +5,7 @@ import pytest
 from cluster.machine.apply import apply
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.commands import Batch, BeginLife
-from cluster.machine.ids_after_restore import mark_restored
+from cluster.machine.reducers.nodes.ids_after_restore import mark_restored
 
 NOON = {"name": "t", "schedule": "0 12 * * *"}
 

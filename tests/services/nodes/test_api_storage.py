@@ -9,10 +9,11 @@ import pytest
 from cluster.actors.storage import space_duties
 from cluster.actors.storage.command_growth import GROWTH
 from cluster.machine.commands import COMMANDS, CancelJobs
-from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
-from cluster.machine.jobs import checkpoints
-from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
-from cluster.machine.workflows.commands import LimitFanOuts
+from cluster.machine.reducers.jobs.storage.memory_per_queue import JOB_BYTES
+from cluster.machine.stored.durable.commands import AdvanceFunctions, Save
+from cluster.machine.stored.durable.rows import COMPLETED, Record
+from cluster.machine.stored.jobs.tables import checkpoints
+from cluster.machine.stored.workflows.commands import LimitFanOuts
 from cluster.services.base.errors import ProblemError
 from cluster.vitals import memory as kernel
 from cluster.vitals.budgets import MIB, DiskUse

@@ -12,7 +12,7 @@ from cluster.actors.applications.stored_work import JOBS_PER_STEP
 from cluster.actors.applications.stranded_work import stranded_jobs
 from cluster.actors.workers.session import Session
 from cluster.machine.commands import RegisterWorker, RemoveWorker
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 from cluster.services.problems import survey
 from quorate.cli import main
 

@@ -5,8 +5,8 @@ from api_fakes import Api
 from cluster.machine import snapshot
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.invariants import check_invariants
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.queues.rows import NOTIFICATION_LANE
 
 QUEUE, TASK = NOTIFICATION_LANE
 

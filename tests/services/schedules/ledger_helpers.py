@@ -3,7 +3,7 @@
 from schedule_helpers import X, complete, day, fire, take
 
 from cluster.actors.alerts.schedule_health import failed_intervals, missed_deadline
-from cluster.machine.applications.tables import Application, Owned
+from cluster.machine.stored.applications.rows import Application, Owned
 
 HOUR_MS = 3_600_000
 

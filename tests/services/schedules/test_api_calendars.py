@@ -11,7 +11,7 @@ from api_fakes import Api, ScriptedNode
 
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.commands import PutCalendar, PutSchedule
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.stored.jobs.rows import JobSpec
 
 EVE, DAY, BOXING = "2026-12-24", "2026-12-25", "2026-12-26"
 

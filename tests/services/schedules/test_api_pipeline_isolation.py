@@ -7,7 +7,7 @@ import pytest
 from api_fakes import serving
 from tenants_rig import Tenants
 
-from cluster.machine.schedules import ledger
+from cluster.machine.reducers.ledgers import capacity
 
 X, RED_X = "/v1/schedules/x", "/v1/schedules/red.x"
 STEP = {"id": "a", "name": "t", "payload": "private text"}
@@ -137,7 +137,7 @@ async def test_a_tenant_keeps_its_share_of_the_ledgers_that_another_has_filled(
     tenants, monkeypatch
 ):
     for name, value in {"INTERVALS_MAX": 40, "INTERVALS_SHARE": 31, "SHARE_MIN": 1}.items():
-        monkeypatch.setattr(ledger, name, value)
+        monkeypatch.setattr(capacity, name, value)
     for tenant, path in (("blue", X), ("blue", f"{X}2"), ("red", X)):
         await tenants(tenant, "PUT", path, nightly(STEP))
         await tenants(tenant, "POST", f"{path}/backfill", {**MARCH, "max_parallel": 31})

@@ -16,7 +16,7 @@ from schedule_helpers import (
 )
 
 from cluster.machine.invariants import check_invariants
-from cluster.machine.workflows import table
+from cluster.machine.stored.workflows.tables import workflows
 
 LOAD = {**MARCH, "steps": ["load"]}
 DAYS = [f"2026-03-{number}" for number in (28, 29, 30, 31)]
@@ -88,7 +88,7 @@ async def test_runs_that_lack_the_step_are_left_out_only_on_request(api, worker)
 
 
 async def test_other_workflows_do_not_displace_a_schedules_runs(api, worker, monkeypatch):
-    monkeypatch.setattr(table, "KEPT_MAX", 6)
+    monkeypatch.setattr(workflows, "KEPT_MAX", 6)
     for _ in range(10):
         await api("POST", "/v1/workflows", {"name": "other", "steps": STEPS[:1]})
         await complete(api, worker, *await take(worker))

@@ -22,7 +22,7 @@ from schedule_helpers import (
 )
 
 from cluster.machine.invariants import check_invariants
-from cluster.machine.time import jobs_due_soon
+from cluster.machine.reducers.time import jobs_due_soon
 from quorate.cli.schedules.definition_file import READ_ONLY_FIELDS
 
 TEMPLATE = {

@@ -5,7 +5,7 @@ from backfill_helpers import DAY, ONE_STEP
 from ledger_helpers import HOUR_MS, dates_of, later, night, own
 from schedule_helpers import TIMING, X, complete, store, take
 
-from cluster.machine.schedules.sent_events import recorded_event
+from cluster.machine.reducers.ledgers.sent_events import recorded_event
 from cluster.services.base.times import time_text
 
 WAITING = {"name": "report", "steps": [{"id": "wait", "wait_for": {"event": "loaded"}}]}

@@ -10,7 +10,7 @@ from schedule_helpers import X, complete, copy_of, day, fail, fire, store, take
 
 from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.machine.invariants import check_invariants
-from cluster.machine.schedules import ledger
+from cluster.machine.stored.schedules import rows as schedules_rows
 
 PIPELINE_OF_JOBS = {**JOB, "keep_runs": 100}
 both_kinds = pytest.mark.parametrize(
@@ -300,7 +300,7 @@ async def test_a_backfill_repairs_a_dropped_failure_after_keep_runs_has_grown(ap
 
 
 async def test_dropped_dates_are_listed_until_too_many_ranges_merge(api, worker, monkeypatch):
-    monkeypatch.setattr(ledger, "SETTLED_MAX", 3)
+    monkeypatch.setattr(schedules_rows, "SETTLED_MAX", 3)
     await store(api, ONE_STEP, keep_runs=1)
     jobs = [await night(api, worker, end) for end in (complete, fail, complete, fail, complete)]
     await api("POST", f"{X}/skip", dates_of(jobs[1], jobs[3]))
@@ -334,7 +334,7 @@ async def test_a_backfill_during_a_pause_hides_no_earlier_date(api, worker):
 
 
 async def test_too_many_dropped_failures_become_a_range(api, worker, monkeypatch):
-    monkeypatch.setattr(ledger, "UNSETTLED_MAX", 2)
+    monkeypatch.setattr(schedules_rows, "UNSETTLED_MAX", 2)
     await store(api, ONE_STEP, keep_runs=1)
     own(api)
     jobs = [await night(api, worker, fail) for _ in range(4)]

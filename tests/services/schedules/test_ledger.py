@@ -12,8 +12,9 @@ from schedule_helpers import MARCH, X, complete, copy_of, day, fail, fire, store
 from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.actors.alerts.schedule_health import without_cause
 from cluster.machine.invariants import check_invariants
-from cluster.machine.schedules import ledger
-from cluster.machine.schedules.views import last_successes
+from cluster.machine.reducers.ledgers import capacity
+from cluster.machine.reducers.schedules.views import last_successes
+from cluster.machine.stored.schedules.tables import ledgers
 
 both_kinds = pytest.mark.parametrize("definition", [ONE_STEP, JOB], ids=["workflow", "job"])
 
@@ -287,12 +288,12 @@ async def test_a_year_of_missed_seconds_is_one_range(api, worker):
 
 
 async def test_a_small_ledger_still_counts_failures_and_lists_the_history(api, worker, monkeypatch):
-    monkeypatch.setattr(ledger, "DEFAULT_TOTAL", 1)
+    monkeypatch.setattr(capacity, "DEFAULT_TOTAL", 1)
     await store(api, JOB)
     for end in (fail, complete, *[fail] * 5):
         await night(api, worker, end)
     await backfill(api, worker)
-    assert len(api.node.raft.state.tables.ledgers.by_id["x"].intervals) == ledger.DEFAULT_MIN
+    assert len(api.node.raft.state.tables.ledgers.by_id["x"].intervals) == ledgers.DEFAULT_MIN
     assert failures(api).value == 5
     assert len((await api.get(f"{X}/dates?status=failed"))["items"]) == 6
 

@@ -15,9 +15,9 @@ from cluster.actors.schedules.scheduler import decide_launches, fire_command
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
+from cluster.machine.base.command_results import Rejected
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.command_results import Rejected
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 ZONE = ZoneInfo("Europe/Berlin")
 HOUR_MS = 3_600_000

@@ -12,7 +12,8 @@ from acceptor_rig import Served, post
 from api_fakes import Api, serving
 from tenants_rig import Tenants
 
-from cluster.machine.task_declarations import Declarations, declarations
+from cluster.machine.reducers.tasks.views import declarations
+from cluster.machine.stored.tasks.tables import Declarations
 
 SIMPLE = {"queue": "mail", "priority": 2, "max_retries": 20, "timeout_seconds": 30.0}
 BUILT_IN = {"queue": "default", "priority": 5, "max_retries": 3, "timeout_seconds": 3600.0}

@@ -10,8 +10,8 @@ from tenants_rig import Tenants
 
 from cluster.actors.alerts.watched_values import describe_checkin
 from cluster.machine import snapshot
-from cluster.machine.checkins import checkins
-from cluster.machine.event_rules import event_rule_table
+from cluster.machine.reducers.alerts.checkins import checkins
+from cluster.machine.reducers.hooks.views import event_rule_table
 from tests.outside.receivers import Hook, receiving
 
 PRIVATE = "card-4111-1111"

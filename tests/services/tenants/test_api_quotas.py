@@ -8,7 +8,7 @@ import pytest
 from acceptor_rig import Served, post
 from tenants_rig import Tenants
 
-from cluster.machine.access import views
+from cluster.machine.reducers.tenants import views
 from cluster.services.access import quota_enforcement
 from cluster.services.alerts import checkins
 from quorate.cli.access.keys_and_tenants import QUOTA_FIELDS

@@ -169,7 +169,7 @@ async def test_jobs_that_the_undo_log_had_no_room_for_count_as_not_restored(
     kept, lost = await api.submit(), await api.submit()
     undo = (await api("POST", "/v1/jobs/cancel", {"ids": [kept]})).json["undo"]
     (page,) = api.node.raft.state.tables.undo_log.pages[int(undo)].values()
-    monkeypatch.setattr("cluster.machine.undo.log.BYTES_MAX", page.size)
+    monkeypatch.setattr("cluster.machine.stored.undo.tables.BYTES_MAX", page.size)
     await api("POST", "/v1/jobs/cancel", {"ids": [lost], "undo": undo})
     for body in ({"dry_run": True}, {}, {}):
         answer = (await api("POST", f"/v1/undo/{undo}", body)).json
@@ -183,7 +183,7 @@ async def test_a_job_counts_as_not_restored_even_if_its_reason_has_no_room(
     await api.bury()
     undo = (await api("POST", "/v1/dlq/replay", {"all": True})).json["undo"]
     await api.worker()  # The replayed job starts.
-    monkeypatch.setattr("cluster.machine.undo.log.BYTES_MAX", 0)
+    monkeypatch.setattr("cluster.machine.stored.undo.tables.BYTES_MAX", 0)
     answer = (await api("POST", f"/v1/undo/{undo}")).json
     assert (answer["undone"], answer["left_count"], answer["left"]) == (0, 1, [])
 

@@ -7,7 +7,8 @@ import pytest
 from worker_stream_link import OFFER, linked
 
 from cluster.machine.commands import AssignJobs, JobGroup, RegisterWorker, SubmitJobs
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 # The labels that 0.7.0 gave to a polling worker without `speaks`, without and with a built-in task.
 STORED_LABELS = [

@@ -7,7 +7,7 @@ import pytest
 from api_fakes import Api
 from wait_helpers import refusal, wait
 
-from cluster.machine.limits.table import LimitSubject
+from cluster.machine.stored.limits.rows import LimitSubject
 from cluster.policy.dispatch import ExhaustedResource, gates
 
 KEY = {"keys": {"customer": "a"}}

@@ -8,7 +8,7 @@ from wait_helpers import refusal, wait
 from worker_stream_link import linked
 
 from cluster.api.workers import stream_websocket
-from cluster.machine.jobs.lifecycle import RUNNING
+from cluster.machine.stored.jobs.lifecycle import RUNNING
 
 OFFER = {"name": "sh", "slots": 9, "queues": ["default"], "tasks": ["t"], "speaks": []}
 

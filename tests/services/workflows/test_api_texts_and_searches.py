@@ -8,9 +8,9 @@ from api_fakes import Api
 
 from cluster.actors.alerts.notification_worker import WORKER
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.machine.applications.resource_type import PinVersion
-from cluster.machine.command_results import Rejected
-from cluster.machine.workflows.commands import RetryWorkflow
+from cluster.machine.base.command_results import Rejected
+from cluster.machine.stored.applications.commands import PinVersion
+from cluster.machine.stored.workflows.commands import RetryWorkflow
 from cluster.services.base.errors import problem_from_rejection
 from quorate import Client, Scheduler
 from quorate.application.manifest import manifest_of

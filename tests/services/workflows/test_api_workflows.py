@@ -7,7 +7,7 @@ from api_fakes import Api, until
 from workflow_helpers import NAMES, anybody, begin, end, statuses
 
 from cluster.actors.history.needed_results import is_result_needed
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 from cluster.services.workflows.validate_and_plan_steps import flatten_steps
 from quorate.wire.workflows import StepRequest, WorkflowRequest
 
@@ -376,7 +376,7 @@ async def test_item_results_are_needed_while_their_reader_can_still_run(api: Api
 async def test_a_key_is_known_when_its_workflow_is_forgotten(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.machine.workflows.table.KEPT_MAX", 1)
+    monkeypatch.setattr("cluster.machine.stored.workflows.tables.workflows.KEPT_MAX", 1)
     body = {"name": "flow", "steps": [{"id": "t", "name": "t", "each": []}]}
     order = {"name": "flow", "steps": [{"id": "ship", "name": "ship"}], "key": "order-7"}
     await anybody(api)

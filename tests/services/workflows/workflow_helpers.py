@@ -5,7 +5,7 @@ from typing import Any
 
 from api_fakes import Api, FakeWorker, until
 
-from cluster.machine.jobs import lifecycle
+from cluster.machine.stored.jobs import lifecycle
 
 NAMES = (
     "t", "find", "left", "right", "command", "sum", "report", "shrink", "charge", "ship", "alert",

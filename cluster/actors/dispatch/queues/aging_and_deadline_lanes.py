@@ -11,7 +11,11 @@ from typing import Any, NamedTuple, cast
 from sortedcontainers import SortedList
 
 from cluster.actors.dispatch.queues.lanes import FIRST_LEVEL, Lane, due_key_of
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, to_queue_entry
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import (
+    HeadKey,
+    QueueEntry,
+    to_queue_entry,
+)
 from cluster.machine.tables import Job, JobEntry
 lazy from cluster.actors.dispatch.queues.lane_context import LaneContext
 

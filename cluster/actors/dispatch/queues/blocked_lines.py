@@ -16,10 +16,10 @@ from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.limit_waitlists import LimitOrders, Party
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
-from cluster.machine.durable.lock_holders import retained_subject
-from cluster.machine.jobs.keys.limit_key_table import KeyUsage, SubjectCosts
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
-from cluster.machine.limits.table import Limit, LimitSubject
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import HeadKey
+from cluster.machine.stored.jobs.tables.limit_keys import KeyUsage, SubjectCosts
+from cluster.machine.stored.limits.rows import Limit, LimitSubject
+from cluster.machine.stored.locks.tables.lock_holders import retained_subject
 lazy from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 
 FEW_LINES = 4

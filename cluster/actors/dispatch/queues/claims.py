@@ -14,9 +14,9 @@ from typing import NamedTuple
 from cluster.actors.dispatch.queues.lanes import Line, Ranked
 from cluster.actors.dispatch.queues.limit_waitlists import Party
 from cluster.actors.dispatch.queues.share_accounts import Payer
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
-from cluster.machine.limits.table import LimitSubject
-from cluster.machine.workers.worker_sets import Workers
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import HeadKey
+from cluster.machine.stored.limits.rows import LimitSubject
+from cluster.machine.stored.workers.tables.worker_sets import Workers
 lazy from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 
 IDLE_MAX_MS = 60_000  # A place is kept for as long as its job has waited, up to this.

@@ -22,11 +22,15 @@ from cluster.actors.dispatch.queues.lane_context import LaneContext
 from cluster.actors.dispatch.queues.lanes import READY, Lane, Line, due_key_of
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.queue_position import is_still_in_lane, jobs_before
-from cluster.machine.jobs.assignment_limit_checks import Exemptions
-from cluster.machine.jobs.keys.limit_key_table import KeyRow
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, to_queue_entry
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import (
+    HeadKey,
+    QueueEntry,
+    to_queue_entry,
+)
+from cluster.machine.reducers.limits.assignment_checks import Exemptions
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.tables.limit_keys import KeyRow
 from cluster.machine.tables import Job, JobEntry
-from cluster.machine.workers.job_requirements import Wants
 
 STALE_MIN = 1_024
 SHORT_LINE_MAX = 8  # entries

@@ -6,7 +6,7 @@ from heapq import heapify, heappop, heappush
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import NO_ORDER, QueueOrdering
 from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
-from cluster.machine.jobs.keys.limit_key_table import KeyRow
+from cluster.machine.stored.jobs.tables.limit_keys import KeyRow
 
 SWEEP_THRESHOLD_MIN = 1_000
 

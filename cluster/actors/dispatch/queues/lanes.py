@@ -10,9 +10,7 @@ from contextlib import suppress
 from itertools import filterfalse
 from operator import attrgetter
 
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.assignment_limit_checks import Exemptions
-from cluster.machine.jobs.storage.waiting_job_ranges import (
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import (
     HeadKey,
     QueueEntry,
     front_ids,
@@ -24,9 +22,11 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
     to_queue_entry,
     without_stale,
 )
-from cluster.machine.shared_value_types import PRIORITY_MIN
+from cluster.machine.reducers.limits.assignment_checks import Exemptions
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import PRIORITY_MIN
 from cluster.machine.tables import Job, JobEntry
-from cluster.machine.workers.job_requirements import Wants
 lazy from cluster.actors.dispatch.queues.blocked_lines import Gate
 lazy from cluster.actors.dispatch.queues.claims import Claim
 lazy from cluster.actors.dispatch.queues.keyed_lane import KeyedLane

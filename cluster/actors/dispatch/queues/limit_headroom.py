@@ -12,7 +12,8 @@ from typing import cast
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import QueueOrdering
 from cluster.actors.dispatch.queues.token_waits import TokenWaits
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
-from cluster.machine.jobs.assignment_limit_checks import (
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import HeadKey, ids_of
+from cluster.machine.reducers.limits.assignment_checks import (
     Exemptions,
     LimitCheck,
     LimitScope,
@@ -22,18 +23,13 @@ from cluster.machine.jobs.assignment_limit_checks import (
     limit_checks,
     limit_scope,
 )
-from cluster.machine.jobs.keys.limit_key_table import (
-    JobKey,
-    KeyRow,
-    KeyUsage,
-    KeyUsages,
-    SubjectCosts,
-)
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, ids_of
-from cluster.machine.limits.budgets import budget_checks, holding_budgets
-from cluster.machine.limits.declared_limits import NO_LIMITS
-from cluster.machine.limits.table import MS_NS, LimitSubject, without_scope
+from cluster.machine.reducers.limits.budgets import budget_checks, holding_budgets
 from cluster.machine.state import State
+from cluster.machine.stored.declared_limits.index import NO_LIMITS
+from cluster.machine.stored.jobs.rows import JobKey
+from cluster.machine.stored.jobs.tables.limit_keys import KeyRow, KeyUsage, KeyUsages, SubjectCosts
+from cluster.machine.stored.limits.rows import MS_NS, LimitSubject
+from cluster.machine.stored.limits.tables.limits import without_scope
 from cluster.machine.tables import Job
 
 LaneKey = tuple[str, str]

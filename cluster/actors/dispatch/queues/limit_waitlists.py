@@ -9,7 +9,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from cluster.actors.dispatch.queues.lanes import Line
-from cluster.machine.limits.table import LimitSubject
+from cluster.machine.stored.limits.rows import LimitSubject
 
 SWEEP_THRESHOLD_MIN = 1_000
 

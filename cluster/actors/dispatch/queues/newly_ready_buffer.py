@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from itertools import accumulate, islice, takewhile
 from operator import attrgetter, is_not
 
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKeys
-from cluster.machine.jobs.storage.waiting_job_ranges import (
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import (
     QueueEntry,
     sub_span,
     surely_none_in,
     to_queue_entry,
 )
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.tables.limit_keys import JobKeys
 from cluster.machine.tables import JobEntry
 
 MIXED_AT_ONCE = 1_000  # The batch size for jobs with keys or with many different specs.

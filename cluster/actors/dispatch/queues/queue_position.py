@@ -7,7 +7,7 @@ from math import sqrt
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import RankedLane
 from cluster.actors.dispatch.queues.lanes import Lane, due_key_of
-from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import QueueEntry
 from cluster.machine.tables import Job
 
 SCANNED_MAX = 2_000  # Entries examined per level. The rest is extrapolated.

@@ -39,31 +39,32 @@ from cluster.actors.dispatch.queues.share_accounts import ShareAccounts
 from cluster.actors.dispatch.queues.token_waits import TokenWaits
 from cluster.actors.dispatch.queues.withheld_credit import WithheldCredit
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
-from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.assignment_limit_checks import (
-    NO_EXEMPTIONS,
-    Exemptions,
-    exemptions_of,
-    resumes_under_rate,
-)
-from cluster.machine.jobs.keys.limit_key_table import JobKey, JobKeys, KeyRow, subject_costs
-from cluster.machine.jobs.lock_cycles import is_called_under_lock
-from cluster.machine.jobs.storage.waiting_job_ranges import (
+from cluster.machine.reducers.jobs.storage.waiting_job_ranges import (
     HeadKey,
     QueueEntry,
     surely_all_in,
     surely_none_in,
     to_queue_entry,
 )
-from cluster.machine.limits.circuit_breakers import waits_to_probe
-from cluster.machine.limits.table import Limit
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, Control, Controls
-from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec
+from cluster.machine.reducers.limits.assignment_checks import (
+    NO_EXEMPTIONS,
+    Exemptions,
+    exemptions_of,
+    resumes_under_rate,
+)
+from cluster.machine.reducers.limits.circuit_breakers import waits_to_probe
+from cluster.machine.reducers.locks.cycles import is_called_under_lock
 from cluster.machine.state import State
+from cluster.machine.stored.durable.tables.functions import Functions
+from cluster.machine.stored.jobs import lifecycle
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import PRIORITY_MIN, JobKey, JobSpec
+from cluster.machine.stored.jobs.tables.limit_keys import JobKeys, KeyRow, subject_costs
+from cluster.machine.stored.limits.rows import Limit
+from cluster.machine.stored.queues.rows import NOTIFICATION_LANE, Control
+from cluster.machine.stored.queues.tables import Controls
 from cluster.machine.tables import Job, JobEntry
-from cluster.machine.workers.job_requirements import Wants
 from cluster.policy.dispatch import GateInputs, may_start
 from cluster.policy.queue_windows import closed_until_ms, open_since_ms
 

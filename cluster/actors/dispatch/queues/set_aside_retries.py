@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from cluster.actors.dispatch.queues.lanes import READY, Lane
-from cluster.machine.durable.step_journal import FailedTries
+from cluster.machine.stored.durable.rows import FailedTries
+from cluster.machine.stored.jobs.requirements import Wants
 from cluster.machine.tables import Job
-from cluster.machine.workers.job_requirements import Wants
 
 # Other workers may always have more urgent jobs, or never enough resources at once.
 WAIT_MAX_MS = 600_000

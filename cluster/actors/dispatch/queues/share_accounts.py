@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Iterable
 from itertools import groupby
 
 from cluster.machine.effects import Finished
-from cluster.machine.jobs.per_job_cost_totals import slotless_ms
+from cluster.machine.reducers.jobs.cost_totals import slotless_ms
 from cluster.policy.dispatch.fair_sharing import FairShares, Participant
 
 Payer = tuple[FairShares, Participant, int]  # The accounts, the participant, and its weight.

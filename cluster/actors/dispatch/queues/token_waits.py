@@ -14,8 +14,9 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import NamedTuple
 
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck
-from cluster.machine.limits.table import LATENESS_MS, MS_NS, LimitSubject, Rate
+from cluster.machine.reducers.limits.assignment_checks import LimitCheck
+from cluster.machine.stored.limits.rows import MS_NS, LimitSubject, Rate
+from cluster.machine.stored.limits.tables.limits import LATENESS_MS
 
 SECOND_NS = 1_000 * MS_NS
 CLAIM_NS = 2 * SECOND_NS  # A claim lapses if its step is this late.

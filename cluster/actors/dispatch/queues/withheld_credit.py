@@ -7,7 +7,7 @@ is applied. In between, the slot would go to another job than the one that waits
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from cluster.machine.jobs.assignment_limit_checks import (
+from cluster.machine.reducers.limits.assignment_checks import (
     LimitScope,
     has_full_limit,
     limit_checks,

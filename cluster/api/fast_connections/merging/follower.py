@@ -33,7 +33,7 @@ from cluster.api.http.minimal_http import (
     http_response,
     json_response,
 )
-from cluster.machine.jobs.single_submissions import SingleJob
+from cluster.machine.stored.jobs.commands import SingleJob
 from cluster.services.access.principals import Keyring, Principal
 from cluster.services.base.errors import outcome_unknown
 from cluster.services.nodes.identity import own_generation, own_id

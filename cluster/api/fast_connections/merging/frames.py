@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from cluster.api.http.minimal_http import SubmissionHead
 from cluster.machine.commands import JobGroup
-from cluster.machine.jobs.single_submissions import SingleJob
+from cluster.machine.stored.jobs.commands import SingleJob
 from quorate.wire.decoders import msgpack_decoder
 
 PATH = "/v1/cluster/submissions"

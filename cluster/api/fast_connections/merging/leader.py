@@ -25,7 +25,7 @@ from cluster.api.http.api_key_headers import request_api_key
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.http.minimal_http import common_headers
-from cluster.machine.command_results import Submitted
+from cluster.machine.base.command_results import Submitted
 from cluster.services.access.principals import PRINCIPAL, Keyring, Principal
 from cluster.services.access.role_permissions import NODE
 from cluster.services.base.errors import ProblemError

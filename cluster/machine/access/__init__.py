@@ -1,7 +1,0 @@
-"""The replicated state of access control: API keys, tenants, secrets and single sign-on.
-
-The state machine only stores these rows, and the API authorises requests by reading them. API keys
-(`Key`) are stored as hashes. Secrets (`Secret`) and the tenants' data keys (`PayloadKey`) are
-stored encrypted. Invariant: while access control is on, a cluster-wide admin key without expiry
-exists.
-"""

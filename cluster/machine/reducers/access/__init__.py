@@ -1,0 +1,1 @@
+"""Changes and reads API keys, secrets and single sign-on."""

@@ -1,0 +1,1 @@
+"""Changes and reads alert rules, incidents, channels and check-ins."""

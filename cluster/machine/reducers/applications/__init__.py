@@ -1,0 +1,1 @@
+"""What the applications' declarations mean for jobs. `deploys` changes those declarations."""

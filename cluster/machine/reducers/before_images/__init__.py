@@ -1,0 +1,1 @@
+"""Records what a bulk operation is about to change, so that `undo` can restore it."""

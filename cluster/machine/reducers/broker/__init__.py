@@ -1,0 +1,1 @@
+"""Changes and reads Celery's records."""

@@ -1,0 +1,1 @@
+"""Changes and reads the directory of cells, and the records of tenants that cells exchange."""

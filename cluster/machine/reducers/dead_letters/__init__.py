@@ -1,0 +1,1 @@
+"""Retries, purges and searches dead letters."""

@@ -1,0 +1,1 @@
+"""Stores the versions of applications, and switches between them."""

@@ -1,0 +1,1 @@
+"""Removes the values of erased work from the state."""

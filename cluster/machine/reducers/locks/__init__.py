@@ -1,0 +1,1 @@
+"""Grants locks to clients and jobs, and decides how long a job keeps them."""

@@ -1,0 +1,1 @@
+"""Delivers messages to durable functions, and keeps a mailbox after its job has ended."""

@@ -1,0 +1,1 @@
+"""Raises the feature level, and starts a restored cluster."""

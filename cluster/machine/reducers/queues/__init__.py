@@ -1,0 +1,1 @@
+"""Changes and reads the controls of queues and tasks."""

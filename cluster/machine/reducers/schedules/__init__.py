@@ -1,0 +1,1 @@
+"""Stores schedules and calendars, launches runs, and follows their outcomes."""

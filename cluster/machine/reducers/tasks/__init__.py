@@ -1,0 +1,1 @@
+"""Reads the declarations of tasks. `put_and_delete` stores them."""

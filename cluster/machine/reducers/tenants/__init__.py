@@ -1,0 +1,1 @@
+"""Changes and reads the records, quotas and data keys of tenants."""

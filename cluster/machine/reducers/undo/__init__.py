@@ -1,0 +1,1 @@
+"""Restores what a bulk operation has changed, from its before-images."""

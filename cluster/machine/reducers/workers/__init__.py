@@ -1,0 +1,1 @@
+"""Registers and changes workers, and matches them with the requirements of jobs."""

@@ -1,0 +1,1 @@
+"""Submits, advances, cancels and reruns workflows, and delivers events to their steps."""

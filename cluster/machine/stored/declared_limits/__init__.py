@@ -1,0 +1,1 @@
+"""The limits that applications declare in their code. All of it is derived from other tables."""

@@ -1,0 +1,1 @@
+"""The commands that raise the feature level, start after a restore, and set time back."""
