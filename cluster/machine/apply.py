@@ -323,10 +323,19 @@ def _roll_digest(state: State, results: list[Result]) -> None:
         _roll_legacy_digest(state, results, counters)
         return
     # Rarely used tables are included only occasionally, at the same entries on every node.
-    rare = None if state.digest % RARE_TABLES_INTERVAL else (
-        tables.digest_row_counts(state.level), len(tables.calendars), state.missed_occurrences,
-        state.library_releases, state.setbacks, state.max_deleted_version, state.level,
-    )  # fmt: skip
+    rare = (
+        None
+        if state.digest % RARE_TABLES_INTERVAL
+        else (
+            tables.digest_row_counts(state.level),
+            len(tables.calendars),
+            state.missed_occurrences,
+            state.library_releases,
+            state.setbacks,
+            state.max_deleted_version,
+            state.level,
+        )
+    )
     state.digest = zlib.crc32(_encode((results, counters, rare)), state.digest)
 
 

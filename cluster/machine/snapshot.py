@@ -63,9 +63,18 @@ STANDALONE: dict[str, Any] = {
     for section, table in _TABLES.items()
 }
 _FIRST = (
-    "header", "queues", "specs", *JOB_SECTIONS, "dead", "workers", "calendars", "schedules",
-    "requests", "uniques", "key_pages",
-)  # fmt: skip
+    "header",
+    "queues",
+    "specs",
+    *JOB_SECTIONS,
+    "dead",
+    "workers",
+    "calendars",
+    "schedules",
+    "requests",
+    "uniques",
+    "key_pages",
+)
 SECTIONS = (*_FIRST, *(section for section in STANDALONE if section not in _FIRST), "end")
 
 
@@ -189,7 +198,14 @@ def _sections_of(state: State) -> dict[str, list[RecordsInParts]]:
 
 def _request_records(rows: dict[str, KeyRecord]) -> Iterator[list[RequestEntry]]:
     yield [
-        RequestEntry(k, r.fingerprint, r.first, r.count, r.ids, r.expires_ms)
+        RequestEntry(
+            key=k,
+            fingerprint=r.fingerprint,
+            first=r.first,
+            count=r.count,
+            ids=r.ids,
+            expires_ms=r.expires_ms,
+        )
         for k, r in rows.items()
     ]
 
@@ -214,14 +230,31 @@ def _compressed_record(section: str, body: object) -> bytes:
 
 def _header(state: State) -> tuple[object, ...]:
     header = Header(
-        FORMAT, state.now_ms, state.epoch, state.digest, state.next_job_id,
-        state.next_worker_id, state.next_schedule_id, state.totals, state.library_releases,
-        state.missed_occurrences,
-        state.level, state.awaits_incarnation, state.versions_from, state.first_id_after_restore,
-        state.setbacks, state.forward_jumps, state.max_deleted_version, state.attempts_from,
-        state.tokens_from, state.next_token, state.first_id_of_level_13, state.stopped_at_level_13,
-        state.public_id_secret, state.item_allowance,
-    )  # fmt: skip
+        format=FORMAT,
+        now_ms=state.now_ms,
+        epoch=state.epoch,
+        digest=state.digest,
+        next_job_id=state.next_job_id,
+        next_worker_id=state.next_worker_id,
+        next_schedule_id=state.next_schedule_id,
+        totals=state.totals,
+        releases=state.library_releases,
+        missed=state.missed_occurrences,
+        level=state.level,
+        awaits_incarnation=state.awaits_incarnation,
+        counts_from=state.versions_from,
+        first_own_id=state.first_id_after_restore,
+        setbacks=state.setbacks,
+        leaps=state.forward_jumps,
+        version_gone=state.max_deleted_version,
+        attempts_from=state.attempts_from,
+        tokens_from=state.tokens_from,
+        next_token=state.next_token,
+        first_id_of_level_13=state.first_id_of_level_13,
+        stopped_at_level_13=state.stopped_at_level_13,
+        public_id_secret=state.public_id_secret,
+        item_allowance=state.item_allowance,
+    )
     fields = msgspec.structs.astuple(header)
     while len(fields) > HEADER_FIELDS_OF_LEVEL_12 and not fields[-1]:
         fields = fields[:-1]

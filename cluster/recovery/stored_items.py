@@ -135,9 +135,14 @@ def _stored_workflow(
         pages = table.results.pages_of(flow.id)
         return StoredWorkflow(origin, flow, results=[*pages])
     unstarted = replace(
-        flow, steps=[Step() for _ in flow.plans], state=RUNNING, ended_ms=0, cancelled=None,
-        undoes=False, completions=0,
-    )  # fmt: skip
+        flow,
+        steps=[Step() for _ in flow.plans],
+        state=RUNNING,
+        ended_ms=0,
+        cancelled=None,
+        undoes=False,
+        completions=0,
+    )
     return StoredWorkflow(origin, unstarted, is_rerun=True)
 
 
@@ -251,13 +256,13 @@ def _request_keys(item: Item) -> Iterator[str]:
 def _command(tail: Tail, items: list[Item], tenants: set[str]) -> ImportLost:
     tables, owners = tail.state.tables, sorted(tenants)
     return ImportLost(
-        items,
-        tail.first_id,
-        tail.first_ms,
-        tail.state.now_ms,
-        {key: tail.requests[key] for item in items for key in _request_keys(item) if key},
-        tuple(owner for owner in owners if owner in tail.state.tenant_names()),
-        tuple(row for row in map(tables.payload_keys.find, owners) if row is not None),
+        items=items,
+        first_lost_id=tail.first_id,
+        cut_ms=tail.first_ms,
+        lost_ms=tail.state.now_ms,
+        requests={key: tail.requests[key] for item in items for key in _request_keys(item) if key},
+        tenants=tuple(owner for owner in owners if owner in tail.state.tenant_names()),
+        payload_keys=tuple(row for row in map(tables.payload_keys.find, owners) if row is not None),
     )
 
 

@@ -142,8 +142,11 @@ class DeadLetterPruner(Actor):
         log.warning(
             "the oldest dead letters were dropped, because dead_letters_max keeps %d per "
             "queue and %d in total: %s%s",
-            self._queue_max, self._total_max, named, f" and {others} more queues" * (others > 0),
-        )  # fmt: skip
+            self._queue_max,
+            self._total_max,
+            named,
+            f" and {others} more queues" * (others > 0),
+        )
         self._unlogged.clear()
         if self._active:
             self._log_timer = asyncio.get_running_loop().call_later(
@@ -266,8 +269,9 @@ class DeadStepPruner(Actor):
                 "Dropped the %d oldest dead letters of durable functions (jobs %s), to free the "
                 "storage of their saved steps for running functions. They can be cloned, not "
                 "retried.",
-                len(job_ids), ", ".join(map(str, islice(job_ids, 10))),
-            )  # fmt: skip
+                len(job_ids),
+                ", ".join(map(str, islice(job_ids, 10))),
+            )
 
     def _surplus(self, kept_bytes: float) -> list[int]:
         """Return the next dead letters to drop."""

@@ -70,10 +70,16 @@ def put_checkin(state: State, command: PutCheckin, effects: Effects) -> Result:
         return DONE
     is_same_plan = old.plan == row.plan
     new = replace(
-        old, plan=row.plan, grace_ms=row.grace_ms, longest_ms=row.longest_ms, note=row.note,
-        due_ms=old.due_ms if is_same_plan else row.due_ms, unheard=old.unheard and is_same_plan,
-        version=old.version + 1, changed_ms=state.now_ms,
-    )  # fmt: skip
+        old,
+        plan=row.plan,
+        grace_ms=row.grace_ms,
+        longest_ms=row.longest_ms,
+        note=row.note,
+        due_ms=old.due_ms if is_same_plan else row.due_ms,
+        unheard=old.unheard and is_same_plan,
+        version=old.version + 1,
+        changed_ms=state.now_ms,
+    )
     _store(state, new)
     return DONE
 
@@ -106,8 +112,11 @@ def record_checkin(state: State, command: HearCheckin, effects: Effects) -> Resu
         _store(state, replace(row, began_ms=row.began_ms or now_ms))
         return DONE
     ended = replace(
-        row, began_ms=0, took_ms=now_ms - row.began_ms if row.began_ms else 0,
-        failed=command.signal == "failure", message=command.message,
-    )  # fmt: skip
+        row,
+        began_ms=0,
+        took_ms=now_ms - row.began_ms if row.began_ms else 0,
+        failed=command.signal == "failure",
+        message=command.message,
+    )
     _store(state, ended)
     return DONE

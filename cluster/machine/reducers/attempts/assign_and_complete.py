@@ -245,10 +245,13 @@ def _complete_in_steps(
             yield
         chunk = slice(start, start + JOBS_PER_YIELD)
         part = CompleteJobs(
-            0, command.job_ids[chunk], command.attempts[chunk],
-            command.outputs and command.outputs[chunk], command.logs and command.logs[chunk],
-            command.output_types and command.output_types[chunk],
-        )  # fmt: skip
+            worker_id=0,
+            job_ids=command.job_ids[chunk],
+            attempts=command.attempts[chunk],
+            outputs=command.outputs and command.outputs[chunk],
+            logs=command.logs and command.logs[chunk],
+            output_types=command.output_types and command.output_types[chunk],
+        )
         refused += [
             start + index
             for index in _complete_and_clean_up(state, part, worker_ids[chunk], effects)

@@ -214,7 +214,12 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
             _requeue(state, job, state.now_ms, effects)
             return
         finished = Finished(
-            job, state.now_ms, None, failure.error_type, failure.error_message, failure.log
+            job=job,
+            finished_ms=state.now_ms,
+            output=None,
+            error_type=failure.error_type,
+            error_message=failure.error_message,
+            log=failure.log,
         )
         finish_as_dead_letter(state, job, finished, effects)
         return
@@ -320,7 +325,17 @@ def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effe
         if record is row.records[-1]:  # No clean-up step has run, so a retry can continue.
             state.tables.functions.put_records(row, row.records[:-1])
         finish_as_dead_letter(
-            state, job, Finished(job, state.now_ms, None, record.event, reason, log), effects
+            state,
+            job,
+            Finished(
+                job=job,
+                finished_ms=state.now_ms,
+                output=None,
+                error_type=record.event,
+                error_message=reason,
+                log=log,
+            ),
+            effects,
         )
         return
     if record is None or not record.event_number:
@@ -332,7 +347,17 @@ def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effe
         state.tables.functions.put_records(row, row.records[:-1])
         text = DEADLINE_TEXT
     finish_as_dead_letter(
-        state, job, Finished(job, state.now_ms, None, "deadline", text, log), effects
+        state,
+        job,
+        Finished(
+            job=job,
+            finished_ms=state.now_ms,
+            output=None,
+            error_type="deadline",
+            error_message=text,
+            log=log,
+        ),
+        effects,
     )
 
 
@@ -507,7 +532,14 @@ def _cancel_stopping_job(state: State, job: Job, message: str, log: str, effects
         "stopped, as asked" if is_call else "stopped for a newer occurrence of its schedule"
     )
     text = message or default_message
-    finished = Finished(job, state.now_ms, None, "cancelled", text, log)
+    finished = Finished(
+        job=job,
+        finished_ms=state.now_ms,
+        output=None,
+        error_type="cancelled",
+        error_message=text,
+        log=log,
+    )
     finish_job(state, job, CANCEL[job.state], finished, effects)
 
 
@@ -528,10 +560,16 @@ def record_attempt(
     attempts = extra.attempts = [*(extra.attempts or ())]
     attempts.append(
         Attempt(
-            job.attempt, job.worker_id, job.started_ms, state.now_ms,
-            outcome, error_type, error_message, log,
+            number=job.attempt,
+            worker_id=job.worker_id,
+            started_ms=job.started_ms,
+            ended_ms=state.now_ms,
+            outcome=outcome,
+            error_type=error_type,
+            error_message=error_message,
+            log=log,
         )
-    )  # fmt: skip
+    )
     if len(attempts) > ATTEMPTS_KEPT_MAX:
         record_dropped_attempt(state, job, attempts.pop(1))  # the first attempt is always kept
     if log:

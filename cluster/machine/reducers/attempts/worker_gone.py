@@ -60,12 +60,12 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Yiel
     departed = effects.workers_departed = effects.workers_departed or []
     departed.append(
         WorkerDeparture(
-            worker.spec,
-            worker.registered_ms,
-            command.lost,
-            worker.id,
-            command.silent_ms,
-            command.is_expected,
+            spec=worker.spec,
+            registered_ms=worker.registered_ms,
+            is_lost=command.lost,
+            id=worker.id,
+            silent_ms=command.silent_ms,
+            is_expected=command.is_expected,
         )
     )
     slotless_ms = estimate_slotless_ms(state, worker)
@@ -185,4 +185,12 @@ def worker_lost_failure(
         is_final = is_final or state.level < LEVEL_9
         message += "; so was the one before it, so this job may be what takes workers down"
     retry_at_ms = 0 if is_final else max(state.now_ms, 1)
-    return JobFailure(job.id, job.attempt, error_type, message, retry_at_ms, log, "lost")
+    return JobFailure(
+        job_id=job.id,
+        attempt=job.attempt,
+        error_type=error_type,
+        error_message=message,
+        retry_at_ms=retry_at_ms,
+        log=log,
+        outcome="lost",
+    )

@@ -106,7 +106,16 @@ def record_deleted_schedule(state: State, undo_id: int, row: ScheduleRow) -> Non
     workflow = state.tables.schedule_workflows.find(row.id)
     runs = state.tables.run_index.by_id.get(row.id)
     if (ledger := state.tables.ledgers.by_id.get(row.id)) is not None:
-        data = encode_stable(ScheduleBeforeImage(entry, links, omissions, workflow, runs, ledger))
+        data = encode_stable(
+            ScheduleBeforeImage(
+                entry=entry,
+                links=links,
+                omissions=omissions,
+                workflow=workflow,
+                runs=runs,
+                ledger=ledger,
+            )
+        )
     elif workflow or runs or entry.starts or entry.backfill_runs:
         data = encode_stable((entry, links, omissions, workflow, runs))
     else:

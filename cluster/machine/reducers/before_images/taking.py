@@ -24,7 +24,17 @@ def before_image_of(
     """Take the before-image of these jobs. `waits` supplies dependency rows that have already left
     the state."""
     tables = state.tables
-    image = BeforeImage(encode_dead_letters(letters), {}, [*waits], [], {}, [], [], [], {})
+    image = BeforeImage(
+        letters=encode_dead_letters(letters),
+        needs={},
+        waits=[*waits],
+        callbacks=[],
+        steps={},
+        checkpoints=[],
+        functions=[],
+        callers=[],
+        marks={},
+    )
     job_ids = {letter.job.id for letter in letters}
     if have_side_data(tables, job_ids):
         _add_needs(state, letters, image)

@@ -46,12 +46,12 @@ def put_record(state: State, command: PutRecord, effects: Effects) -> Yielding[R
     if command.is_pinned and not _has_room_to_pin(state, command, old):
         return Rejected.FULL
     row = BrokerRecord(
-        command.name,
-        command.payload,
-        expires_ms,
-        version + 1,
-        command.is_final,
-        command.is_pinned,
+        name=command.name,
+        payload=command.payload,
+        expires_ms=expires_ms,
+        version=version + 1,
+        is_final=command.is_final,
+        is_pinned=command.is_pinned,
     )
     _store(state, table, row)
     usage, count = table.evictable_usage, 0

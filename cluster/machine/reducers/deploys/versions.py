@@ -295,10 +295,16 @@ def switch_version(state: State, command: SwitchVersion, effects: Effects) -> Yi
         deploys = (*deploys, Deploy(version.id, version.release, state.now_ms))[-DEPLOYS_MAX:]
     state.tables.applications.put(
         replace(
-            row, current=version.name, served=command.served, owned=command.owned, deploys=deploys,
-            version=row.version + 1, private=command.private, pools=command.pools,
+            row,
+            current=version.name,
+            served=command.served,
+            owned=command.owned,
+            deploys=deploys,
+            version=row.version + 1,
+            private=command.private,
+            pools=command.pools,
         )
-    )  # fmt: skip
+    )
     for count, change in enumerate(changes, 1):
         REDUCERS[type(change)](state, change, effects)
         if count % CHANGES_PER_YIELD == 0:

@@ -71,7 +71,15 @@ def _fail_with_deadlock(state: State, hold: Hold, effects: Effects) -> None:
         "lock of this job or its callers. Take all these locks in the outermost caller's `locks=`, "
         "instead of in the called jobs. The called job has not run."
     )
-    end = JobEnd(str(job.id), task, "cancelled", 0, DEADLOCK, message, Raw(b"null"))
+    end = JobEnd(
+        id=str(job.id),
+        name=task,
+        status="cancelled",
+        attempt=0,
+        error_type=DEADLOCK,
+        error_message=message,
+        output=Raw(b"null"),
+    )
     fail_call(state, row, job.id, encode_outcome(end), "would have deadlocked", effects)
 
 

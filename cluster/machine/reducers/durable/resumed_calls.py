@@ -250,7 +250,15 @@ def _fail(
     """Fail a call that can neither continue this job nor safely create another."""
     wait = replace(move.wait, opened_ms=state.now_ms)
     name = move.groups[0].spec.name
-    end = JobEnd(str(job_id), name, "failed", 0, "not_retryable", message, Raw(b"null"))
+    end = JobEnd(
+        id=str(job_id),
+        name=name,
+        status="failed",
+        attempt=0,
+        error_type="not_retryable",
+        error_message=message,
+        output=Raw(b"null"),
+    )
     durable_functions(state).open(row, wait)
     end_wait(state, row, wait, JOB_UNSUCCESSFUL, encode_outcome(end), effects)
 

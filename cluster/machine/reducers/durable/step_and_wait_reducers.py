@@ -177,11 +177,18 @@ def store_question(state: State, job: Job, wait: Wait, question: Question) -> Wa
     state.next_job_id += 1
     questions(state).put(
         replace(
-            question, id=number, job_id=job.id, wait=wait.number, queue=job.spec_row.spec.queue,
-            asked_ms=state.now_ms, due_ms=wait.due_ms, notifications=0, message=0,
+            question,
+            id=number,
+            job_id=job.id,
+            wait=wait.number,
+            queue=job.spec_row.spec.queue,
+            asked_ms=state.now_ms,
+            due_ms=wait.due_ms,
+            notifications=0,
+            message=0,
             notify_ms=max(state.now_ms, 1) if question.to else 0,
         )
-    )  # fmt: skip
+    )
     return replace(wait, question=number)
 
 
@@ -412,9 +419,12 @@ def _fits_reserve(table: Functions, row: Function, record: Record, level: int) -
 
 
 def _apply_control_move(
-    state: State, job: Job, row: Function, move: Await | Leave | Close | Call | Renew,
+    state: State,
+    job: Job,
+    row: Function,
+    move: Await | Leave | Close | Call | Renew,
     effects: Effects,
-) -> Rejected | int:  # fmt: skip
+) -> Rejected | int:
     table = durable_functions(state)
     if isinstance(move, Leave):
         if sum(record.kind not in SELF_SAVED_KINDS for record in row.records) != move.known:

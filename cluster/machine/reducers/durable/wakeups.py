@@ -93,13 +93,13 @@ def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> 
         return 0
     events, delivered = state.tables[PastEvents], 0
     past_event = PastEvent(
-        event.name,
-        events.next_number(),
-        event.payload,
-        state.next_job_id,
-        event.expires_ms,
-        event.sent_by,
-        event.types,
+        name=event.name,
+        number=events.next_number(),
+        payload=event.payload,
+        before_job=state.next_job_id,
+        expires_ms=event.expires_ms,
+        sent_by=event.sent_by,
+        types=event.types,
     )
     if ttl_ms and state.level >= LEVEL_12:
         retention.append_event(state, past_event)

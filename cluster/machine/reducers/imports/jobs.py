@@ -322,8 +322,14 @@ def _add_finished(
         )
         unique_and_idempotency_keys.keep_until_expiry(state, jobs_rows.UNIQUE, key, record)
     finished = Finished(
-        job, letter.finished_ms, item.output, letter.error_type, str(letter.error_message),
-        str(letter.log), needs if needs.locks or needs.keys else None, needs.notes,
+        job=job,
+        finished_ms=letter.finished_ms,
+        output=item.output,
+        error_type=letter.error_type,
+        error_message=str(letter.error_message),
+        log=str(letter.log),
+        needs=needs if needs.locks or needs.keys else None,
+        notes=needs.notes,
         output_types=item.output_types,
-    )  # fmt: skip
+    )
     effects.jobs_dead_again = [*effects.jobs_dead_again, (len(effects.jobs_finished), finished)]

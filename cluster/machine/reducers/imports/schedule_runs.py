@@ -26,9 +26,16 @@ def record_imported_run(state: State, item: StoredJob | StoredWorkflow) -> None:
     if row is None or ledger is None or ledger.find_run(item.origin.id, nominal_ms):
         return
     interval = Interval(
-        nominal_ms, logical.start_ms if logical else 0, row.plan.timezone, run_state,
-        item.origin.id, TRIGGERED, started_ms, 1, isinstance(item, StoredWorkflow),
+        nominal_ms=nominal_ms,
+        start_ms=logical.start_ms if logical else 0,
+        timezone=row.plan.timezone,
+        state=run_state,
+        run_id=item.origin.id,
+        kind=TRIGGERED,
+        started_ms=started_ms,
+        count=1,
+        is_workflow=isinstance(item, StoredWorkflow),
         ended_ms=ended_ms,
-    )  # fmt: skip
+    )
     record_run(ledger, interval)
     trim_ledger(state, ledger)

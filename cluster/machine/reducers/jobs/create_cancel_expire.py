@@ -159,7 +159,14 @@ def attach_time_limits(
     """Attach expiry and deadline timers to the jobs `ids`, whose entries are `entries`."""
     expire = state.timers.add(expires_at_ms, EXPIRE, ids) if expires_at_ms else None
     deadline = state.timers.add(deadline_ms, DEADLINE, ids) if deadline_ms else None
-    timing = JobTiming("", 0, expires_at_ms, deadline_ms, expire, deadline)
+    timing = JobTiming(
+        schedule_id="",
+        nominal_ms=0,
+        expires_at_ms=expires_at_ms,
+        deadline_ms=deadline_ms,
+        expire_timer=expire,
+        deadline_timer=deadline,
+    )
     for entry in entries:
         extra = extra_of(entry)
         if extra.timing is NO_TIMING:

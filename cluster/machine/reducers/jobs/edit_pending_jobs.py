@@ -178,7 +178,13 @@ def current_definition(state: State, job_id: int) -> CurrentDefinition | None:
     unique_key = row.extra.unique_key if row.extra is not None else ""
     notes, version = state.tables.job_notes.of(job_id), job_version(state, row)
     return CurrentDefinition(
-        row.spec_row.spec, bytes(row.payload), keys, wants, notes, unique_key, version
+        spec=row.spec_row.spec,
+        payload=bytes(row.payload),
+        keys=keys,
+        wants=wants,
+        notes=notes,
+        unique_key=unique_key,
+        version=version,
     )
 
 

@@ -28,7 +28,15 @@ def add_loose_end(state: State, job_id: int, kind: int, owner_id: int, count: in
     if job is None:
         return
     spec = job.spec_row.spec
-    row = LooseEnd(job_id, kind, owner_id, spec.queue, spec.name, state.now_ms, count=count)
+    row = LooseEnd(
+        job_id=job_id,
+        kind=kind,
+        owner_id=owner_id,
+        queue=spec.queue,
+        task=spec.name,
+        since_ms=state.now_ms,
+        count=count,
+    )
     check_later(state, row)
 
 

@@ -61,10 +61,18 @@ def _converted(state: State, row: ScheduleRow) -> Ledger:
         ledger.keep, active = index.keep, state.tables.runs.get(row.id, ())
         for run in sorted(index.records, key=lambda each: each.run_id):
             interval = Interval(
-                run.nominal_ms, run.start_ms, run.timezone or row.plan.timezone, run.state,
-                run.run_id, run.kind, run.started_ms, run.count, run.is_workflow, run.backfill_id,
-                run.ended_ms,
-            )  # fmt: skip
+                nominal_ms=run.nominal_ms,
+                start_ms=run.start_ms,
+                timezone=run.timezone or row.plan.timezone,
+                state=run.state,
+                run_id=run.run_id,
+                kind=run.kind,
+                started_ms=run.started_ms,
+                count=run.count,
+                is_workflow=run.is_workflow,
+                backfill_id=run.backfill_id,
+                ended_ms=run.ended_ms,
+            )
             if run.run_id in active:
                 interval.state, interval.ended_ms = RUNNING, 0
             _add_converted(ledger, interval)

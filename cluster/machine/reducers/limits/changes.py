@@ -42,9 +42,24 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     is_adaptive = is_adaptive and concurrency > 0 and command.kind in ("task", "key")
     budgets = old.budgets if command.budgets is None else command.budgets
     row = Limit(
-        *old.subject, concurrency, rate, weight, fair_by, paused_ms, note, breaker, probe_ms,
-        aging_ms, by_deadline, sticky_by, is_adaptive, _unlimited_after(old, command), budgets,
-    )  # fmt: skip
+        kind=old.kind,
+        name=old.name,
+        value=old.value,
+        concurrency=concurrency,
+        rate=rate,
+        weight=weight,
+        fair_by=fair_by,
+        paused_ms=paused_ms,
+        note=note,
+        breaker=breaker,
+        probe_ms=probe_ms,
+        aging_ms=aging_ms,
+        by_deadline=by_deadline,
+        sticky_by=sticky_by,
+        is_adaptive=is_adaptive,
+        unlimited=_unlimited_after(old, command),
+        budgets=budgets,
+    )
     table.put(row)
     state.tables.lowered_limits.follow_change(row.subject)
     if scoped := table.scoped_subjects(row.subject):

@@ -42,9 +42,21 @@ def _delete_limit_rows(state: State, tenant: str, effects: Effects) -> Iterator[
         is_task = kind == "task" and name.startswith(task_prefix)
         if is_tenant_owned or is_task or (kind, name) == ("tenant", tenant):
             reset = SetLimit(
-                kind, name, value, 0, NO_RATE, 0, "", paused=False, breaker=0, probe_ms=0,
-                aging_ms=0, by_deadline=False, sticky_by="", budgets=(),
-            )  # fmt: skip
+                kind=kind,
+                name=name,
+                value=value,
+                concurrency=0,
+                rate=NO_RATE,
+                weight=0,
+                fair_by="",
+                paused=False,
+                breaker=0,
+                probe_ms=0,
+                aging_ms=0,
+                by_deadline=False,
+                sticky_by="",
+                budgets=(),
+            )
             set_limit(state, reset, effects)
             yield
 

@@ -40,7 +40,14 @@ def _new_token(state: State) -> int:
 def _grant(state: State, row: Lock, owner: str, ttl_ms: int, places: int = 1) -> Holder:
     fence = _new_token(state)
     expires_ms = state.now_ms + ttl_ms if ttl_ms else 0
-    holder = Holder(owner, fence, ttl_ms, expires_ms, state.now_ms, places)
+    holder = Holder(
+        owner=owner,
+        fence=fence,
+        ttl_ms=ttl_ms,
+        expires_ms=expires_ms,
+        since_ms=state.now_ms,
+        places=places,
+    )
     state.tables.locks.put(replace(row, holders=(*row.holders, holder)))
     if ttl_ms:
         state.timers.expire_key(PREFIX + row.name, expires_ms)

@@ -55,7 +55,14 @@ def open_mailbox(state: State, job_id: int, queue: str) -> Mailbox:
     """Return the mailbox of a live job, creating it if necessary."""
     mailbox = mailbox_of(state, job_id)
     if mailbox is None:
-        mailbox = Mailbox(job_id, queue, prefix_owner(queue), {}, {}, {})
+        mailbox = Mailbox(
+            job_id=job_id,
+            queue=queue,
+            tenant=prefix_owner(queue),
+            unread={},
+            received={},
+            published={},
+        )
         state.tables.mailboxes.put(mailbox)
     return mailbox
 

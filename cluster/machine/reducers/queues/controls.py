@@ -23,7 +23,15 @@ def set_control(state: State, command: SetControl, effects: Effects) -> Result:
     jobs_max = old.jobs_max if command.jobs_max is None else command.jobs_max
     windows = old.windows if command.windows is None else command.windows
     timezone = (command.timezone or old.timezone or "UTC") if windows else ""
-    row = Control(command.kind, command.name, paused_ms, note, jobs_max, windows, timezone)
+    row = Control(
+        kind=command.kind,
+        name=command.name,
+        paused_ms=paused_ms,
+        note=note,
+        jobs_max=jobs_max,
+        windows=windows,
+        timezone=timezone,
+    )
     table.put(row)
     effects.controls_changed.append(row)
     return DONE

@@ -26,10 +26,16 @@ def put_calendar(state: State, command: PutCalendar, effects: Effects) -> Result
     users = old.users if old is not None else {}
     table.put(
         CalendarRow(
-            command.name, array("q", command.days), tuple(command.labels), command.description,
-            command.source, version, state.now_ms, users,
+            name=command.name,
+            days=array("q", command.days),
+            labels=tuple(command.labels),
+            description=command.description,
+            source=command.source,
+            version=version,
+            changed_ms=state.now_ms,
+            users=users,
         )
-    )  # fmt: skip
+    )
     effects.calendars_changed.append(command.name)
     return DONE
 

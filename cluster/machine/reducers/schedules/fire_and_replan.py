@@ -93,9 +93,15 @@ def _record_intervals(
     for gap in command.gaps:
         if gap.reason == CHANGED and (times := gap.bounds[1:]):
             record_event(
-                state, row, effects, "missed",
-                nominal_ms=times[0], last_ms=times[-1], count=len(times), reason=CHANGED,
-            )  # fmt: skip
+                state,
+                row,
+                effects,
+                "missed",
+                nominal_ms=times[0],
+                last_ms=times[-1],
+                count=len(times),
+                reason=CHANGED,
+            )
     zone = row.plan.timezone
     record_missing(state, row, [Interval(*each, zone, reason=WAITING) for each in starts.items()])
 
@@ -190,9 +196,8 @@ def replan_schedule(state: State, command: ReplanSchedule, effects: Effects) -> 
     state.needs_replan.pop(row.id, None)
     record_missed(state, row, command.missed, effects)
     record_event(
-        state, row, effects, "replanned",
-        nominal_ms=command.next_nominal_ms, reason=command.reason,
-    )  # fmt: skip
+        state, row, effects, "replanned", nominal_ms=command.next_nominal_ms, reason=command.reason
+    )
     if command.next_fire_ms:
         row.ended = ""
         set_next_occurrence(state, row, command.next_fire_ms, command.next_nominal_ms)

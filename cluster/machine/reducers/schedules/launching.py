@@ -90,13 +90,28 @@ def launch(
             backfill.runs.active[run_id] = None
     if ledger is not None:
         interval = Interval(
-            nominal_ms, start_ms, timezone, lifecycle.RUNNING, run_id, kind, state.now_ms, 1,
-            workflow is not None, backfill.id if backfill else 0,
+            nominal_ms=nominal_ms,
+            start_ms=start_ms,
+            timezone=timezone,
+            state=lifecycle.RUNNING,
+            run_id=run_id,
+            kind=kind,
+            started_ms=state.now_ms,
+            count=1,
+            is_workflow=workflow is not None,
+            backfill_id=backfill.id if backfill else 0,
             extra=IntervalFacts(start_timezone=start_zone) if start_zone else None,
-        )  # fmt: skip
+        )
         _enter_run(state, ledger, interval, workflow)
     elif row.id in tables.run_index.by_id:
-        run = RunRecord(nominal_ms, start_ms, run_id, lifecycle.RUNNING, kind, state.now_ms)
+        run = RunRecord(
+            nominal_ms=nominal_ms,
+            start_ms=start_ms,
+            run_id=run_id,
+            state=lifecycle.RUNNING,
+            kind=kind,
+            started_ms=state.now_ms,
+        )
         run.backfill_id, run.is_workflow = backfill.id if backfill else 0, workflow is not None
         run.timezone = logical.timezone
         tables.run_index.add(state, row.id, run)
@@ -279,9 +294,15 @@ def drop_planned(state: State, row: ScheduleRow, reason: str, effects: Effects) 
     for queue in (waiting.late, waiting.buffer):
         if queue:
             record_event(
-                state, row, effects, "skipped",
-                nominal_ms=queue[0], last_ms=queue[-1], count=len(queue), reason=reason,
-            )  # fmt: skip
+                state,
+                row,
+                effects,
+                "skipped",
+                nominal_ms=queue[0],
+                last_ms=queue[-1],
+                count=len(queue),
+                reason=reason,
+            )
             del queue[:]
 
 

@@ -160,9 +160,15 @@ def _stop_others(
     stopped = [run_id for run_id in runs if _stop_run(state, run_id, stop, effects)]
     if stopped:
         record_event(
-            state, offer.row, effects, "cancelled_other",
-            nominal_ms=offer.nominal_ms, count=len(stopped), reason=reason, job_id=stopped[0],
-        )  # fmt: skip
+            state,
+            offer.row,
+            effects,
+            "cancelled_other",
+            nominal_ms=offer.nominal_ms,
+            count=len(stopped),
+            reason=reason,
+            job_id=stopped[0],
+        )
     _record_ends(state)
 
 
@@ -310,9 +316,15 @@ def queue_catchup(state: State, row: ScheduleRow, late: Sequence[int], effects: 
     excess = len(queue) - LATE_MAX
     if excess > 0:
         record_event(
-            state, row, effects, "skipped", nominal_ms=queue[0], last_ms=queue[excess - 1],
-            count=excess, reason="backlog_full",
-        )  # fmt: skip
+            state,
+            row,
+            effects,
+            "skipped",
+            nominal_ms=queue[0],
+            last_ms=queue[excess - 1],
+            count=excess,
+            reason="backlog_full",
+        )
         del queue[:excess]
 
 
@@ -530,6 +542,5 @@ def finish_if_done(state: State, row: ScheduleRow, backfill: Backfill, effects: 
     if runs is None or not (runs.max_parallel and runs.active):
         backfill.finished_ms = state.now_ms
         record_event(
-            state, row, effects, "backfill_finished",
-            count=backfill.launched, reason=backfill.note,
-        )  # fmt: skip
+            state, row, effects, "backfill_finished", count=backfill.launched, reason=backfill.note
+        )

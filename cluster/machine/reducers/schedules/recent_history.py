@@ -37,7 +37,13 @@ def record_event(
 ) -> None:
     """Emit a schedule event as an effect, and store it unless it is a launch."""
     event = ScheduleEvent(
-        state.now_ms, kind, nominal_ms, last_ms or nominal_ms, count, reason, job_id
+        at_ms=state.now_ms,
+        kind=kind,
+        nominal_ms=nominal_ms,
+        last_ms=last_ms or nominal_ms,
+        count=count,
+        reason=reason,
+        job_id=job_id,
     )
     effects.schedule_events.append((row.id, event))
     if kind in LAUNCH_KINDS:
@@ -65,9 +71,14 @@ def _store_event(row: ScheduleRow, event: ScheduleEvent, keeps_catchup: bool) ->
     last = events[-1] if events else None
     if last is not None and _can_merge(last, event):
         events[-1] = ScheduleEvent(
-            last.at_ms, last.kind, last.nominal_ms, event.last_ms, last.count + event.count,
-            last.reason, last.job_id,
-        )  # fmt: skip
+            at_ms=last.at_ms,
+            kind=last.kind,
+            nominal_ms=last.nominal_ms,
+            last_ms=event.last_ms,
+            count=last.count + event.count,
+            reason=last.reason,
+            job_id=last.job_id,
+        )
         return
     events.append(event)
     if len(events) > EVENTS_MAX:
@@ -90,6 +101,12 @@ def record_missed(
     for each in missed:
         kind = "merged" if each.reason == MERGED else "missed"
         record_event(
-            state, row, effects, kind,
-            nominal_ms=each.first_ms, last_ms=each.last_ms, count=each.count, reason=each.reason,
-        )  # fmt: skip
+            state,
+            row,
+            effects,
+            kind,
+            nominal_ms=each.first_ms,
+            last_ms=each.last_ms,
+            count=each.count,
+            reason=each.reason,
+        )

@@ -170,7 +170,15 @@ def on_workflow_ended(state: State, workflow: Workflow, effects: Effects) -> Non
     callback = links.on_success if workflow.state == lifecycle.COMPLETED else links.on_failure
     if callback is not None:
         status, reason = lifecycle.STATUS[workflow.state], end_reason(state, workflow) or None
-        end = JobEnd(str(workflow.id), workflow.name, status, 1, reason and status, reason, NULL)
+        end = JobEnd(
+            id=str(workflow.id),
+            name=workflow.name,
+            status=status,
+            attempt=1,
+            error_type=reason and status,
+            error_message=reason,
+            output=NULL,
+        )
         start_callback(state, callback, encode_outcome(end), effects, workflow.logical)
 
 

@@ -37,18 +37,27 @@ def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Re
         return Rejected.FULL
     _evict_finished(waiting)
     backfill = Backfill(
-        row.next_backfill_id, command.overlap, command.per_minute, command.note, state.now_ms,
-        len(command.nominals), nominal_times(command.nominals), nominal_times(),
-    )  # fmt: skip
+        id=row.next_backfill_id,
+        overlap=command.overlap,
+        per_minute=command.per_minute,
+        note=command.note,
+        created_ms=state.now_ms,
+        total=len(command.nominals),
+        waiting=nominal_times(command.nominals),
+        buffer=nominal_times(),
+    )
     if isinstance(command, StartDatedBackfill):
         if command.newest_first:
             backfill.waiting.reverse()
         backfill.runs = BackfillRuns(
-            command.nominals[0], command.nominals[-1],
-            dict(zip(command.nominals, command.starts, strict=True)),
-            command.max_parallel, command.newest_first, command.skip_succeeded,
+            first_ms=command.nominals[0],
+            last_ms=command.nominals[-1],
+            starts=dict(zip(command.nominals, command.starts, strict=True)),
+            max_parallel=command.max_parallel,
+            newest_first=command.newest_first,
+            skip_succeeded=command.skip_succeeded,
             timezone=row.plan.timezone,
-        )  # fmt: skip
+        )
         if command.gaps:
             record_gaps(state, row, command.gaps)
         _reserve_intervals(state, row, command)
@@ -57,9 +66,15 @@ def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Re
     row.next_backfill_id += 1
     waiting.backfills[backfill.id] = backfill
     record_event(
-        state, row, effects, "backfill_started", nominal_ms=command.nominals[0],
-        last_ms=command.nominals[-1], count=backfill.total, reason=command.note,
-    )  # fmt: skip
+        state,
+        row,
+        effects,
+        "backfill_started",
+        nominal_ms=command.nominals[0],
+        last_ms=command.nominals[-1],
+        count=backfill.total,
+        reason=command.note,
+    )
     if command.per_minute:
         advance_backfill(state, row, backfill, effects)
     state.schedules_freed[row.id] = None

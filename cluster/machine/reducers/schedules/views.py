@@ -227,10 +227,19 @@ def unstarted_runs(state: State, schedule_id: str) -> list[LogicalTime]:
 
 def _backfill(row: Backfill) -> BackfillView:
     return BackfillView(
-        row.id, row.overlap, row.per_minute, row.note, row.created_ms, row.total, row.launched,
-        row.skipped, len(row.waiting) + len(row.buffer), row.finished_ms, row.next_ms,
-        row.runs or BackfillRuns(0, 0, {}),
-    )  # fmt: skip
+        id=row.id,
+        overlap=row.overlap,
+        per_minute=row.per_minute,
+        note=row.note,
+        created_ms=row.created_ms,
+        total=row.total,
+        launched=row.launched,
+        skipped=row.skipped,
+        waiting=len(row.waiting) + len(row.buffer),
+        finished_ms=row.finished_ms,
+        next_ms=row.next_ms,
+        runs=row.runs or BackfillRuns(0, 0, {}),
+    )
 
 
 def calendar_days(state: State) -> Mapping[str, frozenset[int]]:

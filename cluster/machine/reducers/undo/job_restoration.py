@@ -448,10 +448,14 @@ def _report_dead_again(state: State, letter: DeadJob, effects: Effects) -> None:
     row again, because readers see that row once the dead letter is purged.
     """
     failure = Finished(
-        letter.job, letter.finished_ms, None, letter.error_type,
-        str(letter.error_message), str(letter.log),
+        job=letter.job,
+        finished_ms=letter.finished_ms,
+        output=None,
+        error_type=letter.error_type,
+        error_message=str(letter.error_message),
+        log=str(letter.log),
         is_repeat=True,
-    )  # fmt: skip
+    )
     failure = with_cost(state.tables, with_side_data(state.tables, failure), is_dead=True)
     if not isinstance(effects.jobs_dead_again, list):
         effects.jobs_dead_again = []
@@ -507,14 +511,22 @@ class UndoPageData(NamedTuple):
             for job_id in call.job_id, *call.calls:
                 failed_calls.setdefault(job_id, []).append(call)
         return cls(
-            before_image, frozenset(completed), frozenset(before_image.called), since_ms, waits,
-            callbacks,
-            {each.job_id: each for each in before_image.checkpoints},
-            {each.job_id: each for each in before_image.functions},
-            {each.job_id: each for each in before_image.callers}, [], [], set(), failed_calls,
-            {each.job_id: each for each in before_image.declarations},
+            before_image=before_image,
+            completed=frozenset(completed),
+            called=frozenset(before_image.called),
+            since_ms=since_ms,
+            waits=waits,
+            callbacks=callbacks,
+            checkpoints={each.job_id: each for each in before_image.checkpoints},
+            functions={each.job_id: each for each in before_image.functions},
+            callers={each.job_id: each for each in before_image.callers},
+            to_cancel=[],
+            started=[],
+            cancelled=set(),
+            failed_calls=failed_calls,
+            declarations={each.job_id: each for each in before_image.declarations},
             decisions={},
-        )  # fmt: skip
+        )
 
     def dependency_row_of(self, state: State, job: Job) -> Dependents | None:
         """Return the dependency row of a cancelled job that was waiting for other jobs."""

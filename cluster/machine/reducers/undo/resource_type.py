@@ -18,8 +18,11 @@ def _describe_undo(state: State, command: Undo) -> tuple[str, Any]:
     if entry is None:
         return f"undo {command.undo_id}", None
     return f"undo {entry.id}", {
-        "action": entry.action, "by": entry.by, "jobs": entry.jobs, "undone": entry.undone
-    }  # fmt: skip
+        "action": entry.action,
+        "by": entry.by,
+        "jobs": entry.jobs,
+        "undone": entry.undone,
+    }
 
 
 @tenant_deletion(UNDO_TYPE)

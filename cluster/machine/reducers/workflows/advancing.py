@@ -756,7 +756,17 @@ def _end_map_step(state: State, flow: Workflow, step_index: int) -> None:
     if is_outcome_read(state, flow, step_index) or state.tables.workflows.graphs[flow.id].handlers:
         output = map_step_output(state.level, flow, step_index, failed)
         name, status = flow.plans[step_index].id, lifecycle.STATUS[state_after]
-        step.outcome = encode_outcome(JobEnd("", name, status, 0, None, reason or None, output))
+        step.outcome = encode_outcome(
+            JobEnd(
+                id="",
+                name=name,
+                status=status,
+                attempt=0,
+                error_type=None,
+                error_message=reason or None,
+                output=output,
+            )
+        )
     end_step(state, flow, step_index, state_after, reason)
 
 

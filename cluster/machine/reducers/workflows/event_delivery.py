@@ -134,7 +134,14 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Res
     events, name = state.tables.events, command.name
     origin = _origin(command)
     sent_by = command.sent_by if isinstance(command, PublishEvent) else ""
-    row = Event(name, command.payload, state.now_ms, state.now_ms + command.ttl_ms, origin, sent_by)
+    row = Event(
+        name=name,
+        payload=command.payload,
+        sent_ms=state.now_ms,
+        expires_ms=state.now_ms + command.ttl_ms,
+        origin=origin,
+        sent_by=sent_by,
+    )
     if state.level >= LEVEL_18:
         outlasts_ttl = isinstance(command, PublishEvent) and command.outlasts_ttl
         row = replace(row, before_job=state.next_job_id, outlasts_ttl=outlasts_ttl)

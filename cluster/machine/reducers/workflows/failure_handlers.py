@@ -58,5 +58,15 @@ def _outcome(flow: Workflow, step_index: int) -> Raw:
     outcome = split_outcome(bytes(step.outcome))[0]
     if outcome_status(outcome) != status:
         name = flow.plans[step_index].id
-        outcome = encode_outcome(JobEnd("", name, status, 0, None, step.reason, Raw(b"null")))
+        outcome = encode_outcome(
+            JobEnd(
+                id="",
+                name=name,
+                status=status,
+                attempt=0,
+                error_type=None,
+                error_message=step.reason,
+                output=Raw(b"null"),
+            )
+        )
     return Raw(outcome)

@@ -396,17 +396,35 @@ def _mark(state: State, flow: Workflow, step_index: int, command: MarkStep) -> N
         reset_step(state, flow, step_index)
         return
     step = flow.steps[step_index] = Step(
-        started_ms=old.started_ms or max(state.now_ms, 1), total=old.total, completed=old.completed,
-        errors=old.errors, done=old.done, done_bytes=old.done_bytes, marked=True,
-        keeps_items=old.keeps_items, output_bytes=old.output_bytes, next_index=old.next_index,
-        torn_down_by=old.torn_down_by, done_pages=old.done_pages,
+        started_ms=old.started_ms or max(state.now_ms, 1),
+        total=old.total,
+        completed=old.completed,
+        errors=old.errors,
+        done=old.done,
+        done_bytes=old.done_bytes,
+        marked=True,
+        keeps_items=old.keeps_items,
+        output_bytes=old.output_bytes,
+        next_index=old.next_index,
+        torn_down_by=old.torn_down_by,
+        done_pages=old.done_pages,
         cancelled_items=old.cancelled_items,
-    )  # fmt: skip
+    )
     if not command.skips and (command.output or is_outcome_read(state, flow, step_index)):
         output = Raw(output_as_json(command.output or None))
         if plan.is_group:
             output = map_step_output(state.level, flow, step_index, step.total - step.completed)
-        step.outcome = encode_outcome(JobEnd("", plan.id, "completed", 0, None, None, output))
+        step.outcome = encode_outcome(
+            JobEnd(
+                id="",
+                name=plan.id,
+                status="completed",
+                attempt=0,
+                error_type=None,
+                error_message=None,
+                output=output,
+            )
+        )
     reason = f"marked as {'skipped' if command.skips else 'completed'}"
     reason += f" by {command.by}" if command.by else ""
     end_step(state, flow, step_index, SKIPPED if command.skips else COMPLETED, reason)

@@ -40,7 +40,13 @@ def end_step(state: State, flow: Workflow, step_index: int, state_after: int, re
         step.order = flow.completions
     if not step.outcome and is_outcome_read(state, flow, step_index):
         job_end = JobEnd(
-            "", flow.plans[step_index].id, lifecycle.STATUS[state_after], 0, None, reason, NULL
+            id="",
+            name=flow.plans[step_index].id,
+            status=lifecycle.STATUS[state_after],
+            attempt=0,
+            error_type=None,
+            error_message=reason,
+            output=NULL,
         )
         step.outcome = encode_outcome(job_end)
     if step.outcome:
@@ -87,7 +93,16 @@ def complete_step(
 ) -> None:
     """Complete a step that has no job, with this output and its types."""
     name = flow.plans[step_index].id
-    job_end = JobEnd("", name, "completed", 0, None, None, msgspec.Raw(output), types)
+    job_end = JobEnd(
+        id="",
+        name=name,
+        status="completed",
+        attempt=0,
+        error_type=None,
+        error_message=None,
+        output=msgspec.Raw(output),
+        output_types=types,
+    )
     flow.steps[step_index].outcome = encode_outcome(job_end)
     end_step(state, flow, step_index, lifecycle.COMPLETED, "")
     state.note_built(len(output))

@@ -320,4 +320,14 @@ def outcome_so_far(level: int, flow: Workflow, step_index: int) -> bytes:
     status = "waiting" if step.state == WAITING else lifecycle.STATUS[step.state]
     job_id = str(step.job_id) if step.job_id else ""
     name = plan.spec.name if job_id else plan.id
-    return encode_outcome(JobEnd(job_id, name, status, 0, None, None, output))
+    return encode_outcome(
+        JobEnd(
+            id=job_id,
+            name=name,
+            status=status,
+            attempt=0,
+            error_type=None,
+            error_message=None,
+            output=output,
+        )
+    )

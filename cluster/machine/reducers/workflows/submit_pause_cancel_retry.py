@@ -109,7 +109,14 @@ def add_workflow(state: State, command: SubmitWorkflow) -> Workflow:
     workflow_id = state.next_job_id
     state.next_job_id += 1
     steps = [Step() for _ in command.steps]
-    flow = Workflow(workflow_id, command.name, command.key, command.steps, steps, state.now_ms)
+    flow = Workflow(
+        id=workflow_id,
+        name=command.name,
+        key=command.key,
+        plans=command.steps,
+        steps=steps,
+        created_ms=state.now_ms,
+    )
     flow.timeout_ms = command.timeout_ms
     if isinstance(command, SubmitDatedWorkflow):
         flow.logical = command.logical

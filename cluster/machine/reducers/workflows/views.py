@@ -234,20 +234,38 @@ def _is_inspected(flow: Workflow, step_index: int) -> bool:
 
 def _view(state: State, flow: Workflow) -> WorkflowView:
     return WorkflowView(
-        flow.id, flow.name, flow.key, _status(flow), end_reason(state, flow), flow.created_ms,
-        flow.deadline_ms, flow.ended_ms,
-        [_step_view(state.level, flow, step_index) for step_index in range(len(flow.steps))],
-        flow.logical, flow.schedule_id, version_of(flow.plans), failed_undos(flow),
-    )  # fmt: skip
+        id=flow.id,
+        name=flow.name,
+        key=flow.key,
+        status=_status(flow),
+        reason=end_reason(state, flow),
+        created_ms=flow.created_ms,
+        deadline_ms=flow.deadline_ms,
+        ended_ms=flow.ended_ms,
+        steps=[_step_view(state.level, flow, step_index) for step_index in range(len(flow.steps))],
+        logical=flow.logical,
+        schedule_id=flow.schedule_id,
+        graph_version=version_of(flow.plans),
+        failed_undos=failed_undos(flow),
+    )
 
 
 def _summary(state: State, flow: Workflow) -> WorkflowSummary:
     return WorkflowSummary(
-        flow.id, flow.name, flow.key, _status(flow), end_reason(state, flow), flow.created_ms,
-        flow.deadline_ms, flow.ended_ms,
-        dict(Counter(map(_step_status, flow.steps))), {plan.spec.queue for plan in flow.plans},
-        flow.logical, flow.schedule_id, failed_undos(flow),
-    )  # fmt: skip
+        id=flow.id,
+        name=flow.name,
+        key=flow.key,
+        status=_status(flow),
+        reason=end_reason(state, flow),
+        created_ms=flow.created_ms,
+        deadline_ms=flow.deadline_ms,
+        ended_ms=flow.ended_ms,
+        steps=dict(Counter(map(_step_status, flow.steps))),
+        queues={plan.spec.queue for plan in flow.plans},
+        logical=flow.logical,
+        schedule_id=flow.schedule_id,
+        failed_undos=failed_undos(flow),
+    )
 
 
 def failed_undos(flow: Workflow) -> tuple[str, ...]:
@@ -300,15 +318,32 @@ def _step_view(level: int, flow: Workflow, step_index: int) -> StepView:
     after = tuple(EdgeView(flow.plans[e.step].id, e.on, e.at_least, e.when) for e in plan.after)
     map_source = flow.plans[plan.each].id if plan.each is not None else ""
     return StepView(
-        plan.id, plan.spec.name, plan.spec.queue,
-        _step_status(step), _wait_reason(plan, step) or step.reason,
-        after, plan.join or len(after), map_source, step.job_id, step.started_ms, step.ended_ms,
-        _output(level, flow, step_index), _counts(step) if plan.is_group else None,
-        list(step.errors), "" if step.undo == WAITING else lifecycle.STATUS[step.undo],
-        step.undo_id, step.marked, flow.reruns.get(step_index, 0), bool(plan.handles_failure),
-        None if plan.teardown_of is None else [flow.plans[n].id for n in plan.teardown_of],
-        step.sent_by, split_outcome(bytes(step.outcome))[1], plan.on_workflow_failure,
-    )  # fmt: skip
+        id=plan.id,
+        task=plan.spec.name,
+        queue=plan.spec.queue,
+        status=_step_status(step),
+        reason=_wait_reason(plan, step) or step.reason,
+        after=after,
+        join=plan.join or len(after),
+        each=map_source,
+        job_id=step.job_id,
+        started_ms=step.started_ms,
+        ended_ms=step.ended_ms,
+        output=_output(level, flow, step_index),
+        counts=_counts(step) if plan.is_group else None,
+        errors=list(step.errors),
+        undo="" if step.undo == WAITING else lifecycle.STATUS[step.undo],
+        undo_job_id=step.undo_id,
+        marked=step.marked,
+        reruns=flow.reruns.get(step_index, 0),
+        handles_failure=bool(plan.handles_failure),
+        teardown_of=None
+        if plan.teardown_of is None
+        else [flow.plans[n].id for n in plan.teardown_of],
+        sent_by=step.sent_by,
+        output_types=split_outcome(bytes(step.outcome))[1],
+        on_workflow_failure=plan.on_workflow_failure,
+    )
 
 
 def _output(level: int, flow: Workflow, step_index: int) -> bytes | None:

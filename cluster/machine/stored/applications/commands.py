@@ -18,9 +18,16 @@ from cluster.machine.stored.tasks.commands import DeleteDeclaration, PutDeclarat
 from cluster.machine.stored.templates.commands import StoreTemplate
 
 Change = (
-    PutOpenSchedule | PutPipelineSchedule | PauseSchedule | ResumeSchedule
-    | PutRule | DeleteRule | StoreTemplate | PutDeclaration | DeleteDeclaration
-)  # fmt: skip
+    PutOpenSchedule
+    | PutPipelineSchedule
+    | PauseSchedule
+    | ResumeSchedule
+    | PutRule
+    | DeleteRule
+    | StoreTemplate
+    | PutDeclaration
+    | DeleteDeclaration
+)
 ReadKind = Literal["schedule", "rule", "template", "task"]
 
 

@@ -76,7 +76,15 @@ class Audit:
         """Append an entry. Return the entry that was evicted to make room, if any."""
         last = self._entries[-1] if self._entries else None
         number = last.number + 1 if last is not None else 1
-        entry = Entry(number, at_ms, by, action, target, before, after)
+        entry = Entry(
+            number=number,
+            at_ms=at_ms,
+            by=by,
+            action=action,
+            target=target,
+            before=before,
+            after=after,
+        )
         digest = digest_of(entry, last.digest if last is not None else b"")
         evicted = self._entries[0] if len(self._entries) == self._entries.maxlen else None
         self._entries.append(replace(entry, digest=digest))

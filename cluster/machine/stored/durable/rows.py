@@ -468,7 +468,15 @@ class Function(Struct, array_like=True, gc=False):
 
     def new_cancellation(self, reason: str, now_ms: int, attempt: int) -> Record:
         value = json.encode(reason)
-        return Record(CANCELLATION_NAME, CANCELLED, value, len(self.records), now_ms, 0, attempt)
+        return Record(
+            name=CANCELLATION_NAME,
+            kind=CANCELLED,
+            value=value,
+            began=len(self.records),
+            at_ms=now_ms,
+            took_ms=0,
+            attempt=attempt,
+        )
 
 
 class Called(Struct, array_like=True, frozen=True, gc=False):

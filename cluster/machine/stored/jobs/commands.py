@@ -76,9 +76,12 @@ class MixedGroup(JobGroup, array_like=True, frozen=True, gc=False):
         for priority, run in groupby(self.priorities):
             count = len(list(run))
             yield JobGroup(
-                replace(self.spec, priority=priority), self.payloads[index : index + count],
-                self.run_at_ms, self.expires_at_ms, self.deadline_ms,
-            )  # fmt: skip
+                replace(self.spec, priority=priority),
+                self.payloads[index : index + count],
+                self.run_at_ms,
+                self.expires_at_ms,
+                self.deadline_ms,
+            )
             index += count
 
 

@@ -87,9 +87,13 @@ def decode_dead_letters(columns: DeadColumns) -> Iterator[DeadJob]:
     for position, extra in zip(columns.jobs.extra_at, columns.jobs.extras, strict=True):
         row_at(rows, position).extra = decode_job_extra(extra)
     return map(
-        DeadJob, rows, columns.finished_ms, columns.error_types, columns.error_messages,
+        DeadJob,
+        rows,
+        columns.finished_ms,
+        columns.error_types,
+        columns.error_messages,
         columns.logs,
-    )  # fmt: skip
+    )
 
 
 def encode_dead_letters(letters: Sequence[DeadJob]) -> DeadColumns:
@@ -99,12 +103,12 @@ def encode_dead_letters(letters: Sequence[DeadJob]) -> DeadColumns:
     specs = {spec: n for n, spec in enumerate(dict.fromkeys(spec_by_row.values()))}
     spec_indexes = {row_id: specs[spec] for row_id, spec in spec_by_row.items()}
     return DeadColumns(
-        list(specs),
-        job_columns(jobs, [spec_indexes[id(job.spec_row)] for job in jobs]),
-        [letter.finished_ms for letter in letters],
-        [letter.error_type for letter in letters],
-        [letter.error_message for letter in letters],
-        [letter.log for letter in letters],
+        specs=list(specs),
+        jobs=job_columns(jobs, [spec_indexes[id(job.spec_row)] for job in jobs]),
+        finished_ms=[letter.finished_ms for letter in letters],
+        error_types=[letter.error_type for letter in letters],
+        error_messages=[letter.error_message for letter in letters],
+        logs=[letter.log for letter in letters],
     )
 
 
@@ -115,12 +119,12 @@ def expand_dead_columns(
     `representatives` stands for `counts[i]` jobs, which differ only in id and payload."""
     jobs = expand_job_columns(representatives.jobs, counts, ids, payloads)
     return DeadColumns(
-        representatives.specs,
-        jobs,
-        expand_runs(representatives.finished_ms, counts),
-        expand_runs(representatives.error_types, counts),
-        expand_runs(representatives.error_messages, counts),
-        expand_runs(representatives.logs, counts),
+        specs=representatives.specs,
+        jobs=jobs,
+        finished_ms=expand_runs(representatives.finished_ms, counts),
+        error_types=expand_runs(representatives.error_types, counts),
+        error_messages=expand_runs(representatives.error_messages, counts),
+        logs=expand_runs(representatives.logs, counts),
     )
 
 

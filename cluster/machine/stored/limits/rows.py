@@ -15,9 +15,17 @@ NAME_CHARACTERS_MAX = 200
 MS_NS = 1_000_000
 PROBE_MS = 30_000  # the default pause between the probes of a circuit breaker
 SHOWN_IF_SET = (
-    "weight", "fair_by", "paused_ms", "note", "probe_ms", "aging_ms", "by_deadline", "sticky_by",
-    "is_adaptive", "unlimited",
-)  # fmt: skip
+    "weight",
+    "fair_by",
+    "paused_ms",
+    "note",
+    "probe_ms",
+    "aging_ms",
+    "by_deadline",
+    "sticky_by",
+    "is_adaptive",
+    "unlimited",
+)
 SCOPE_SEPARATOR = "\x1e"  # before the application in the name of a declared limit
 OF_TENANT = "."  # begins the name of a scope whose application belongs to a tenant
 

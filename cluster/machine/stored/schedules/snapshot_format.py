@@ -83,18 +83,47 @@ NO_WAITING = new_waiting()
 def schedule_entry(row: ScheduleRow, needs_replan: bool = False) -> ScheduleEntry:
     waiting = row.waiting or NO_WAITING
     return ScheduleEntry(
-        row.id, row.spec, row.payload, row.cron, row.every_ms, row.next_fire_ms, row.created_ms,
-        row.queue_timeout_ms, row.total_timeout_ms, row.paused, row.note, row.last_fire_ms,
-        row.last_job_id, row.run_count, row.skipped_count, row.timer is not None,
-        row.plan, row.overlap, row.max_executions, row.executions, row.version, row.changed_ms,
-        row.ended, row.next_nominal_ms, row.last_nominal_ms, row.accounted_ms,
-        row.next_backfill_id, _list(row.recent), list(row.events or ()),
-        _list(waiting.late), _list(waiting.buffer), waiting.manual,
-        [_backfill_entry(each) for each in waiting.backfills.values()],
-        _list(row.ran_ahead), needs_replan, row.starts,
-        {each.id: each.runs for each in waiting.backfills.values() if each.runs is not None},
-        row.zones,
-    )  # fmt: skip
+        id=row.id,
+        spec=row.spec,
+        payload=row.payload,
+        cron=row.cron,
+        every_ms=row.every_ms,
+        next_fire_ms=row.next_fire_ms,
+        created_ms=row.created_ms,
+        queue_timeout_ms=row.queue_timeout_ms,
+        total_timeout_ms=row.total_timeout_ms,
+        paused=row.paused,
+        note=row.note,
+        last_fire_ms=row.last_fire_ms,
+        last_job_id=row.last_job_id,
+        run_count=row.run_count,
+        skipped_count=row.skipped_count,
+        timer=row.timer is not None,
+        plan=row.plan,
+        overlap=row.overlap,
+        max_executions=row.max_executions,
+        executions=row.executions,
+        version=row.version,
+        changed_ms=row.changed_ms,
+        ended=row.ended,
+        next_nominal_ms=row.next_nominal_ms,
+        last_nominal_ms=row.last_nominal_ms,
+        accounted_ms=row.accounted_ms,
+        next_backfill_id=row.next_backfill_id,
+        recent=_list(row.recent),
+        events=list(row.events or ()),
+        late=_list(waiting.late),
+        buffer=_list(waiting.buffer),
+        manual=waiting.manual,
+        backfills=[_backfill_entry(each) for each in waiting.backfills.values()],
+        ran_ahead=_list(row.ran_ahead),
+        needs_replan=needs_replan,
+        starts=row.starts,
+        backfill_runs={
+            each.id: each.runs for each in waiting.backfills.values() if each.runs is not None
+        },
+        zones=row.zones,
+    )
 
 
 def _list(column: array[int] | None) -> list[int]:
@@ -103,24 +132,58 @@ def _list(column: array[int] | None) -> list[int]:
 
 def _backfill_entry(backfill: Backfill) -> BackfillEntry:
     return BackfillEntry(
-        backfill.id, backfill.overlap, backfill.per_minute, backfill.note, backfill.created_ms,
-        backfill.total, backfill.waiting.tolist(), backfill.buffer.tolist(), backfill.launched,
-        backfill.skipped, backfill.finished_ms, backfill.next_ms,
-    )  # fmt: skip
+        id=backfill.id,
+        overlap=backfill.overlap,
+        per_minute=backfill.per_minute,
+        note=backfill.note,
+        created_ms=backfill.created_ms,
+        total=backfill.total,
+        waiting=backfill.waiting.tolist(),
+        buffer=backfill.buffer.tolist(),
+        launched=backfill.launched,
+        skipped=backfill.skipped,
+        finished_ms=backfill.finished_ms,
+        next_ms=backfill.next_ms,
+    )
 
 
 def schedule_row(entry: ScheduleEntry) -> ScheduleRow:
     """Build a row from a snapshot entry. The caller sets its timers."""
     return ScheduleRow(
-        entry.id, entry.spec, entry.payload, entry.cron, entry.every_ms, entry.next_fire_ms,
-        entry.created_ms, entry.queue_timeout_ms, entry.total_timeout_ms, entry.paused, entry.note,
-        entry.last_fire_ms, entry.last_job_id, entry.run_count, entry.skipped_count, None,
-        entry.plan, entry.overlap, entry.max_executions,
-        entry.executions, entry.version, entry.changed_ms, entry.ended, entry.next_nominal_ms,
-        entry.last_nominal_ms, entry.accounted_ms, entry.next_backfill_id, _waiting(entry),
-        nominal_times(entry.recent) if entry.recent else None, entry.events or None,
-        nominal_times(entry.ran_ahead) if entry.ran_ahead else None, entry.starts, entry.zones,
-    )  # fmt: skip
+        id=entry.id,
+        spec=entry.spec,
+        payload=entry.payload,
+        cron=entry.cron,
+        every_ms=entry.every_ms,
+        next_fire_ms=entry.next_fire_ms,
+        created_ms=entry.created_ms,
+        queue_timeout_ms=entry.queue_timeout_ms,
+        total_timeout_ms=entry.total_timeout_ms,
+        paused=entry.paused,
+        note=entry.note,
+        last_fire_ms=entry.last_fire_ms,
+        last_job_id=entry.last_job_id,
+        run_count=entry.run_count,
+        skipped_count=entry.skipped_count,
+        timer=None,
+        plan=entry.plan,
+        overlap=entry.overlap,
+        max_executions=entry.max_executions,
+        executions=entry.executions,
+        version=entry.version,
+        changed_ms=entry.changed_ms,
+        ended=entry.ended,
+        next_nominal_ms=entry.next_nominal_ms,
+        last_nominal_ms=entry.last_nominal_ms,
+        accounted_ms=entry.accounted_ms,
+        next_backfill_id=entry.next_backfill_id,
+        waiting=_waiting(entry),
+        recent=nominal_times(entry.recent) if entry.recent else None,
+        events=entry.events or None,
+        ran_ahead=nominal_times(entry.ran_ahead) if entry.ran_ahead else None,
+        starts=entry.starts,
+        zones=entry.zones,
+    )
 
 
 def _waiting(entry: ScheduleEntry) -> Waiting | None:
@@ -128,10 +191,20 @@ def _waiting(entry: ScheduleEntry) -> Waiting | None:
         return None
     backfills = {
         each.id: Backfill(
-            each.id, each.overlap, each.per_minute, each.note, each.created_ms, each.total,
-            nominal_times(each.waiting), nominal_times(each.buffer), each.launched, each.skipped,
-            each.finished_ms, each.next_ms, runs=entry.backfill_runs.get(each.id),
+            id=each.id,
+            overlap=each.overlap,
+            per_minute=each.per_minute,
+            note=each.note,
+            created_ms=each.created_ms,
+            total=each.total,
+            waiting=nominal_times(each.waiting),
+            buffer=nominal_times(each.buffer),
+            launched=each.launched,
+            skipped=each.skipped,
+            finished_ms=each.finished_ms,
+            next_ms=each.next_ms,
+            runs=entry.backfill_runs.get(each.id),
         )
         for each in entry.backfills
-    }  # fmt: skip
+    }
     return Waiting(nominal_times(entry.late), nominal_times(entry.buffer), entry.manual, backfills)

@@ -57,10 +57,12 @@ class Templates(NamedTable[Template]):
             activations = [replace(a, at_ms=shift.correct_past(a.at_ms)) for a in row.activations]
             self.put(
                 replace(
-                    row, versions=tuple(versions), activations=tuple(activations),
+                    row,
+                    versions=tuple(versions),
+                    activations=tuple(activations),
                     changed_ms=shift.correct_past(row.changed_ms),
                 )
-            )  # fmt: skip
+            )
 
     def check(self) -> None:
         assert self.bytes.total == sum(row.size for row in self.rows()), "wrong size of templates"

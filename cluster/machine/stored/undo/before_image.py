@@ -63,9 +63,14 @@ class BeforeImage(Struct, array_like=True, gc=False):
     def has_more(self) -> bool:
         """Whether these formerly live jobs had any side-table data other than keys."""
         return any(each.locks or each.notes for each in self.needs.values()) or bool(
-            self.waits or self.callbacks or self.steps
-            or self.checkpoints or self.functions or self.callers or self.called
-        )  # fmt: skip
+            self.waits
+            or self.callbacks
+            or self.steps
+            or self.checkpoints
+            or self.functions
+            or self.callers
+            or self.called
+        )
 
     def jobs(self) -> list[DeadJob]:
         return list(decode_dead_letters(self.letters))

@@ -119,7 +119,15 @@ class UndoLog:
     ) -> None:
         ids = before_image.letters.jobs.ids
         self.write_page(
-            UndoPage(0, 0, kind, len(ids), before_image.encoded(), running_ids, min(ids))
+            UndoPage(
+                undo_id=0,
+                number=0,
+                kind=kind,
+                jobs=len(ids),
+                data=before_image.encoded(),
+                ran=running_ids,
+                first=min(ids),
+            )
         )
 
     def write_page(self, page: UndoPage) -> None:

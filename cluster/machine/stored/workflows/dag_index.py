@@ -56,15 +56,17 @@ def graph_of(plans: Sequence[StepPlan]) -> Graph:
                 owners[step] = step_index
         outcomes_read += plan.sources()
     return Graph(
-        tuple(map(tuple, followers)),
-        frozenset(outcomes_read),
-        frozenset(plan.each for plan in plans if plan.each is not None),
-        tuple(step_index for step_index, plan in enumerate(plans) if plan.wait is not None),
-        tuple(owners),
-        _entries(plans, owners),
-        items_needed(plans),
-        _teardowns(plans, followers),
-        tuple([step_index for step_index, plan in enumerate(plans) if plan.on_workflow_failure]),
+        followers=tuple(map(tuple, followers)),
+        outcome_needed=frozenset(outcomes_read),
+        lists=frozenset(plan.each for plan in plans if plan.each is not None),
+        waits=tuple(step_index for step_index, plan in enumerate(plans) if plan.wait is not None),
+        owners=tuple(owners),
+        entries=_entries(plans, owners),
+        items_needed=items_needed(plans),
+        teardowns=_teardowns(plans, followers),
+        handlers=tuple(
+            [step_index for step_index, plan in enumerate(plans) if plan.on_workflow_failure]
+        ),
     )
 
 

@@ -13,8 +13,11 @@ from quorate.wire.workflows import Comparison
 Plain = str | int | float | bool | None
 
 _ORDER: dict[str, Callable[[Any, Any], bool]] = {
-    "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
-}  # fmt: skip
+    "<": operator.lt,
+    "<=": operator.le,
+    ">": operator.gt,
+    ">=": operator.ge,
+}
 json = msgspec.json.Encoder().encode
 _ARRAY_INDEX = re.compile("[0-9]{1,9}")
 STORED_KEY = "$stored"  # the key of a reference to a large output in external storage

@@ -497,10 +497,16 @@ def _restore_block(state: State, run: _CancelledRun, lengths: list[int], effects
     spec_row.jobs += count
     tables.count_by_spec(spec_row, job_state, count)
     block = Block(
-        run.ids.start, spec_row, b"".join(map(bytes, run.payloads)),
-        slices.offsets_of(lengths), job_state,
-        run.created_ms, due_ms, count, count,
-    )  # fmt: skip
+        id=run.ids.start,
+        spec_row=spec_row,
+        payloads=b"".join(map(bytes, run.payloads)),
+        ends=slices.offsets_of(lengths),
+        state=job_state,
+        created_ms=run.created_ms,
+        run_at_ms=due_ms,
+        live=count,
+        packed=count,
+    )
     tables.jobs.add_block(block)
     if job_state == lifecycle.READY:
         effects.jobs_ready.append(block)
@@ -513,10 +519,24 @@ def _report_undone(block: Block, run: _CancelledRun, finished_ms: int, effects: 
     """Report in the effects that the cancellation of these jobs was undone."""
     job_state = lifecycle.CANCELLED
     template = Job(
-        block.id, block.spec_row, run.payloads[0], job_state, run.created_ms, run.run_at_ms
+        id=block.id,
+        spec_row=block.spec_row,
+        payload=run.payloads[0],
+        state=job_state,
+        created_ms=run.created_ms,
+        run_at_ms=run.run_at_ms,
     )
-    job_slice = Slice(template, block.payloads, block.ends, 0, 0, 0)
-    ended = EndedRun(job_slice, run.ids, finished_ms, (), job_state, UNDONE_ERROR_TYPE)
+    job_slice = Slice(
+        template=template, payloads=block.payloads, ends=block.ends, skipped=0, left=0, packed=0
+    )
+    ended = EndedRun(
+        some=job_slice,
+        ids=run.ids,
+        finished_ms=finished_ms,
+        outputs=(),
+        state=job_state,
+        error_type=UNDONE_ERROR_TYPE,
+    )
     if not isinstance(effects.jobs_undone, EndedJobs):  # Most batches need only a plain list.
         effects.jobs_undone = EndedJobs(effects.jobs_undone)
     effects.jobs_undone.add_lazy_run(ended.first(), block.live, ended)

@@ -72,9 +72,18 @@ def block_entry(block: Block, spec: int) -> BlockEntry:
     blob, ends = block.packed_columns()
     extra = block.extra if block.extra is not None else NO_EXTRA
     return BlockEntry(
-        block.id, spec, blob, _ends_entry(ends), bytes(block.removed or b""), block.state,
-        block.created_ms, block.run_at_ms, extra.expires_at_ms, extra.deadline_ms, extra.logical,
-    )  # fmt: skip
+        id=block.id,
+        spec=spec,
+        payloads=blob,
+        ends=_ends_entry(ends),
+        gone=bytes(block.removed or b""),
+        state=block.state,
+        created_ms=block.created_ms,
+        run_at_ms=block.run_at_ms,
+        expires_at_ms=extra.expires_at_ms,
+        deadline_ms=extra.deadline_ms,
+        logical=extra.logical,
+    )
 
 
 NO_EXTRA = JobExtra()
@@ -118,9 +127,17 @@ def decode_block(entry: BlockEntry, spec_row: SpecRow, next_id: int) -> Block:
         raise ValueError("the snapshot has a block of jobs that were never created")
     removed = bytearray(entry.gone) if entry.gone else None
     return Block(
-        entry.id, spec_row, entry.payloads, ends, entry.state, entry.created_ms, entry.run_at_ms,
-        live, live, removed,
-    )  # fmt: skip
+        id=entry.id,
+        spec_row=spec_row,
+        payloads=entry.payloads,
+        ends=ends,
+        state=entry.state,
+        created_ms=entry.created_ms,
+        run_at_ms=entry.run_at_ms,
+        live=live,
+        packed=live,
+        removed=removed,
+    )
 
 
 def restore_time_limits(block: Block, entry: BlockEntry, timers: Timers) -> None:
@@ -280,8 +297,10 @@ class JobLoader:
             for block_id in members:
                 jobs.blocks[block_id].timer = timer
         for kind, field in (
-            (EXPIRE, "expire_timer"), (DEADLINE, "deadline_timer"), (STOP, "stop_timer")
-        ):  # fmt: skip
+            (EXPIRE, "expire_timer"),
+            (DEADLINE, "deadline_timer"),
+            (STOP, "stop_timer"),
+        ):
             for due_ms, members in self._timer_members[kind].items():
                 timer = add(due_ms, kind, members)
                 for job_id in members:

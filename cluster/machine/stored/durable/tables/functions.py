@@ -323,11 +323,12 @@ class Functions:
             self.put_records(row, tuple(_set_back(each, shift) for each in row.records))
             row.waits = tuple(
                 replace(
-                    each, due_ms=shift.correct_due(each.due_ms, each.opened_ms),
+                    each,
+                    due_ms=shift.correct_due(each.due_ms, each.opened_ms),
                     opened_ms=shift.correct_past(each.opened_ms),
                 )
                 for each in row.waits
-            )  # fmt: skip
+            )
 
     def check(self) -> None:
         assert self.declarations.by_job.keys() <= self.by_job.keys(), "a declaration was left over"

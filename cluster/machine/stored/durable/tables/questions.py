@@ -91,11 +91,12 @@ class Questions(KeyedTable[int, Question]):
     def set_back(self, shift: ClockCorrection) -> None:
         for row in [*self.rows()]:
             corrected = replace(
-                row, asked_ms=shift.correct_past(row.asked_ms),
+                row,
+                asked_ms=shift.correct_past(row.asked_ms),
                 due_ms=shift.correct_due(row.due_ms, row.asked_ms),
                 notify_ms=shift.correct_due(row.notify_ms, shift.from_ms),
                 ended_ms=shift.correct_past(row.ended_ms),
-            )  # fmt: skip
+            )
             if corrected.end:
                 self.ended[row.id] = corrected
             else:

@@ -204,9 +204,18 @@ class Block(Struct, gc=False):
         # a copy, so the block's blob can be freed first
         payloads = self.payloads[ends[0] : ends[-1]]
         template = Job(
-            ids[0], self.spec_row, self.payloads[ends[0] : ends[1]], lifecycle.RUNNING,
-            self.created_ms, self.run_at_ms, attempt, 0, worker_id, started_ms, timer,
-        )  # fmt: skip
+            ids[0],
+            self.spec_row,
+            self.payloads[ends[0] : ends[1]],
+            lifecycle.RUNNING,
+            self.created_ms,
+            self.run_at_ms,
+            attempt,
+            0,
+            worker_id,
+            started_ms,
+            timer,
+        )
         materialised = self._leaving(ids)
         for row in materialised or ():
             row.state, row.attempt, row.timer = lifecycle.RUNNING, attempt, timer
@@ -247,9 +256,18 @@ class Block(Struct, gc=False):
         timer: Timer | None = None,
     ) -> list[Job]:
         template = Job(
-            0, self.spec_row, b"", self.state if state < 0 else state, self.created_ms,
-            self.run_at_ms, attempt, 0, 0, started_ms, timer,
-        )  # fmt: skip
+            0,
+            self.spec_row,
+            b"",
+            self.state if state < 0 else state,
+            self.created_ms,
+            self.run_at_ms,
+            attempt,
+            0,
+            0,
+            started_ms,
+            timer,
+        )
         rows = rows_from_template(template, ids, self.payloads_of(ids), template.state, worker_ids)
         extra = self.extra
         if extra is not None:

@@ -93,10 +93,19 @@ class Slice(Struct, gc=False):
             self.ends[index] - self.skipped : self.ends[index + 1] - self.skipped
         ]
         return Job(
-            job_id, template.spec_row, payload, state, template.created_ms, template.run_at_ms,
-            template.attempt, 0, template.worker_id, template.started_ms, template.timer,
+            job_id,
+            template.spec_row,
+            payload,
+            state,
+            template.created_ms,
+            template.run_at_ms,
+            template.attempt,
+            0,
+            template.worker_id,
+            template.started_ms,
+            template.timer,
             template.extra,
-        )  # fmt: skip
+        )
 
     def rows(self, ids: Sequence[int], state: int) -> list[Job]:
         """Build new rows for these jobs."""

@@ -83,20 +83,20 @@ def estimated_bytes(jobs: Sequence[Job]) -> int:
 def job_columns(jobs: Sequence[Job], specs: list[int], is_unordered: bool = False) -> JobColumns:
     extra_at = [position for position, job in enumerate(jobs) if job.extra is not None]
     return JobColumns(
-        [job.id for job in jobs],
-        _column(specs),
-        [job.payload for job in jobs],
-        _column([job.state for job in jobs]),
-        _column([job.created_ms for job in jobs]),
-        _column([job.run_at_ms for job in jobs]),
-        _column([job.attempt for job in jobs]),
-        _column([job.failures for job in jobs]),
-        _column([job.worker_id for job in jobs]),
-        _column([job.started_ms for job in jobs]),
-        _column([0 if job.timer is None else job.timer.due_ms for job in jobs]),
-        extra_at,
-        [extra_row(extra) for at in extra_at if (extra := jobs[at].extra) is not None],
-        is_unordered,
+        ids=[job.id for job in jobs],
+        specs=_column(specs),
+        payloads=[job.payload for job in jobs],
+        states=_column([job.state for job in jobs]),
+        created_ms=_column([job.created_ms for job in jobs]),
+        run_at_ms=_column([job.run_at_ms for job in jobs]),
+        attempts=_column([job.attempt for job in jobs]),
+        failures=_column([job.failures for job in jobs]),
+        workers=_column([job.worker_id for job in jobs]),
+        started_ms=_column([job.started_ms for job in jobs]),
+        timers=_column([0 if job.timer is None else job.timer.due_ms for job in jobs]),
+        extra_at=extra_at,
+        extras=[extra_row(extra) for at in extra_at if (extra := jobs[at].extra) is not None],
+        apart=is_unordered,
     )
 
 
@@ -126,10 +126,17 @@ def _column(values: list[int]) -> Column:
 def extra_row(extra: JobExtra) -> Any:
     timing = extra.timing
     fields = (
-        extra.unique_key, extra.unique_ttl_ms, timing.schedule_id, timing.nominal_ms,
-        timing.expires_at_ms, timing.deadline_ms, extra.attempts,
-        timing.expire_timer is not None, timing.deadline_timer is not None, timing.stop_by_ms,
-    )  # fmt: skip
+        extra.unique_key,
+        extra.unique_ttl_ms,
+        timing.schedule_id,
+        timing.nominal_ms,
+        timing.expires_at_ms,
+        timing.deadline_ms,
+        extra.attempts,
+        timing.expire_timer is not None,
+        timing.deadline_timer is not None,
+        timing.stop_by_ms,
+    )
     return ShortExtraRow(*fields) if timing.logical is None else ExtraRow(*fields, timing.logical)
 
 
@@ -141,9 +148,17 @@ def decode_job_rows(columns: JobColumns, spec_rows: Iterable[SpecRow]) -> list[J
     length."""
     count = len(columns.ids)
     for column in (
-        columns.specs, columns.payloads, columns.states, columns.created_ms, columns.run_at_ms,
-        columns.attempts, columns.failures, columns.workers, columns.started_ms, columns.timers,
-    ):  # fmt: skip
+        columns.specs,
+        columns.payloads,
+        columns.states,
+        columns.created_ms,
+        columns.run_at_ms,
+        columns.attempts,
+        columns.failures,
+        columns.workers,
+        columns.started_ms,
+        columns.timers,
+    ):
         if not isinstance(column, int) and len(column) != count:
             raise ValueError(
                 f"the snapshot has columns of different lengths: {count} and {len(column)} rows"
@@ -169,9 +184,13 @@ def decode_job_rows(columns: JobColumns, spec_rows: Iterable[SpecRow]) -> list[J
 def decode_job_extra(row: ExtraRow) -> JobExtra:
     """Decode a `JobExtra` without its timers."""
     timing = JobTiming(
-        row.schedule_id, row.nominal_ms, row.expires_at_ms, row.deadline_ms,
-        stop_by_ms=row.stop_by_ms, logical=getattr(row, "logical", None),
-    )  # fmt: skip
+        row.schedule_id,
+        row.nominal_ms,
+        row.expires_at_ms,
+        row.deadline_ms,
+        stop_by_ms=row.stop_by_ms,
+        logical=getattr(row, "logical", None),
+    )
     timing = NO_TIMING if timing == NO_TIMING else timing
     return JobExtra(row.unique_key, shared_number(row.unique_ttl_ms), row.attempts, timing)
 

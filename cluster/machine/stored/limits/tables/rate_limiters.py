@@ -142,7 +142,12 @@ class RateLimiters:
         for row in rows:
             free_ns = row.free_ms * MS_NS + row.rest_ns
             self._debts[LimitSubject(row.kind, row.name, row.value)] = RateLimiterState(
-                free_ns, row.started_ms, row.interval_ns, row.tolerance_ns, row.early_ns, row.recent
+                free_ns=free_ns,
+                started_ms=row.started_ms,
+                interval_ns=row.interval_ns,
+                tolerance_ns=row.tolerance_ns,
+                early_ns=row.early_ns,
+                recent=row.recent,
             )
 
     def free_ns(self, subject: LimitSubject, rate: Rate) -> int:

@@ -75,17 +75,29 @@ class Calendars(SortedDict):  # type: ignore[misc]  # which has no types
         for row in map(self.__getitem__, names):
             yield [
                 CalendarEntry(
-                    row.name, row.days.tolist(), row.labels, row.description, row.source,
-                    row.version, row.changed_ms,
+                    name=row.name,
+                    days=row.days.tolist(),
+                    labels=row.labels,
+                    description=row.description,
+                    source=row.source,
+                    version=row.version,
+                    changed_ms=row.changed_ms,
                 )
-            ]  # fmt: skip
+            ]
 
     def load(self, record: list[CalendarEntry]) -> None:
         for c in record:
             days = array("q", c.days)
             self.put(
                 CalendarRow(
-                    c.name, days, c.labels, c.description, c.source, c.version, c.changed_ms, {}
+                    name=c.name,
+                    days=days,
+                    labels=c.labels,
+                    description=c.description,
+                    source=c.source,
+                    version=c.version,
+                    changed_ms=c.changed_ms,
+                    users={},
                 )
             )
 

@@ -94,7 +94,18 @@ class ItemResults:
         if not pages or len(pages[-1].data) >= PAGE_BYTES:
             typed = {types: bytes([offset])} if types else {}
             data = b"[%b]" % entry
-            self.load([ResultPage(workflow_id, step, block, bytes([offset]), data, typed)])
+            self.load(
+                [
+                    ResultPage(
+                        workflow_id=workflow_id,
+                        step=step,
+                        block_number=block,
+                        offsets=bytes([offset]),
+                        data=data,
+                        types=typed,
+                    )
+                ]
+            )
             return
         # The page is replaced instead of changed, because a thread may be reading it.
         last = pages[-1]
@@ -105,7 +116,14 @@ class ItemResults:
         if types:
             typed = typed | {types: typed.get(types, b"") + bytes([offset])}
         offsets = last.offsets + bytes([offset])
-        pages[-1] = ResultPage(workflow_id, step, block, offsets, data, typed)
+        pages[-1] = ResultPage(
+            workflow_id=workflow_id,
+            step=step,
+            block_number=block,
+            offsets=offsets,
+            data=data,
+            types=typed,
+        )
         self._counts[workflow_id][step] += 1
         self.bytes_by_workflow[workflow_id] += _size(pages[-1:]) - _size([last])
         self.warm.item_blocks.add((workflow_id, step, block))

@@ -68,7 +68,15 @@ def _snapshot_rows(flow: Workflow) -> Iterator[Workflow]:
     yield replace(flow, steps=[*map(_without_values, flow.steps)])
     for step_index, step in enumerate(flow.steps):
         for part in _values_in_parts(step):
-            yield Workflow(flow.id, "", "", (), [part], 0, continued_step=step_index)
+            yield Workflow(
+                id=flow.id,
+                name="",
+                key="",
+                plans=(),
+                steps=[part],
+                created_ms=0,
+                continued_step=step_index,
+            )
 
 
 def _without_values(step: Step) -> Step:
