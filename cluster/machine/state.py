@@ -94,10 +94,10 @@ class State(metaclass=AutoSlots):
         # Within a batch: the cached result of `estimate_slotless_ms` for each worker.
         self.slotless_ms: dict[int, dict[int, int]] = {}
         self.unblocked_jobs: list[int] = []  # within a batch: jobs made ready by the end of others
-        self.ready_in_bulk: set[int] = set()  # within a batch: see `operations.ready_individually`
+        self.ready_in_bulk: set[int] = set()  # within a batch: see `ready_individually`
         self.attempts_stopped: list[Stopping] = []  # of cancelled jobs, until `_notify_stopped`
         self.jobs_waiting: list[int] = []  # within a command: see `_end_waiting_jobs`
-        # Valid within one command, until `lock_handover.hand_over_locks`, and only while jobs need
+        # Valid within one command, until `locks.handover.hand_over_locks`, and only while jobs need
         # locks:
         self.attempts_ended: list[int] = []
         self.locks_changed: dict[str, None] = {}  # locks that were taken or released

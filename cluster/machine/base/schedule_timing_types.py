@@ -2,8 +2,8 @@
 
 The API builds a `TimingPlan`, the log carries it, and `policy/timing` computes fire times from it.
 This module is in the lowest layer because the state machine stores plans without interpreting them.
-`policy.timing.check` validates a plan once, before it is committed. All types are frozen. Append
-new fields with defaults and never reorder fields, because old logs must replay.
+`policy.timing.validate_plan` validates a plan once, before it is committed. All types are frozen.
+Append new fields with defaults and never reorder fields, because old logs must replay.
 """
 
 from typing import Annotated

@@ -2,7 +2,7 @@
 
 The job of such a function does not end when it is cancelled. Instead the cancellation becomes a
 record, which wakes the function like the end of a wait. The job ends when the function reports that
-it has stopped. `Functions.cleans_up` decides which jobs are treated this way.
+it has stopped. `journals.clean_up` decides which jobs are treated this way.
 
 After its clean-up, a cancelled job cannot be restored by `quorate undo`. After a `total_timeout`, a
 `queue_timeout` or too many lost workers, the job is a dead letter with the error `deadline`,

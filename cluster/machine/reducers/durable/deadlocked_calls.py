@@ -93,4 +93,4 @@ def _give_up_locks(state: State, cycle: Holds) -> None:
 
     hold = min(cycle, key=risk)
     tables.lock_holders.drop(hold.job_id)
-    state.attempts_ended.append(hold.job_id)  # `lock_handover` then releases its locks.
+    state.attempts_ended.append(hold.job_id)  # `locks.handover` then releases its locks.

@@ -95,7 +95,7 @@ def is_called_under_lock(tables: Tables, job_id: int) -> bool:
 
 
 def offer_locks_to_sender(state: State, job_id: int) -> None:
-    """Make `lock_handover` examine the locks of the ancestors of a function that awaits a
+    """Make `locks.handover` examine the locks of the ancestors of a function that awaits a
     sender."""
     for ancestor in _ancestors_with_locks(state.tables, job_id):
         for name in state.tables.lock_queues.by_job[ancestor].locks:

@@ -85,7 +85,7 @@ def rename_owner(state: State, name: str, old: str, new: str) -> None:
 
 
 def release_owner(state: State, name: str, owner: str, effects: Effects) -> None:
-    """Release a lock that lingers: see `lingering_locks`."""
+    """Release a lock that lingers: see `locks.lingering`."""
     state.tables.shared_locks.drop(name)
     row = state.tables.locks.by_name[name]
     _remove_holders(state, row, [each for each in row.holders if each.owner == owner], effects)

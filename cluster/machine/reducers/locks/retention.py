@@ -15,8 +15,8 @@ or call under its locks *retains* them while it is pending:
 * While a function that it has called waits for an event or a message, it retains its locks only
   until somebody else asks for one.
 
-`lock_cycles` keeps retained locks from causing a deadlock between functions.
-`lingering_locks` keeps a lock for the calls and undos of a function that has ended.
+`locks.cycles` keeps retained locks from causing a deadlock between functions.
+`locks.lingering` keeps a lock for the calls and undos of a function that has ended.
 
 In its first call, before any step or call has completed, a function gives up its locks if a called
 job names one of them. A function that retains anything resumes before new jobs, and its calls get

@@ -998,7 +998,7 @@ _decode = msgspec.json.Decoder(list[Raw]).decode
 
 def prepare_map_items(state: State, flow: Workflow, step_index: int) -> Yielding[int]:
     """Prepare the items of a map step that starts, and return the total bytes of their payloads.
-    Raises StepError."""
+    Raises StepStartError."""
     plan, step = flow.plans[step_index], flow.steps[step_index]
     level = state.level
     if plan.each is not None and flow.plans[plan.each].is_group and level >= LEVEL_13:
@@ -1055,7 +1055,7 @@ def _note_built(state: State, flow: Workflow, values: Iterable[bytes]) -> None:
 
 
 def _starting_size(level: int, frame_bytes: int, item_bytes: int) -> int:
-    """Return the bytes of the payloads that may exist at once. Raises StepError."""
+    """Return the bytes of the payloads that may exist at once. Raises StepStartError."""
     if level < LEVEL_14:
         return _checked_size(frame_bytes + item_bytes)
     open_frames = OPEN_FRAMES_BYTES_MAX if frame_bytes > ITEMS_BYTES_MAX else frame_bytes

@@ -69,7 +69,7 @@ class StepStartError(Exception):
 
 def step_verdict(flow: Workflow, plan: StepPlan) -> tuple[StepVerdict, str]:
     """Decide from its dependencies whether a waiting step starts, keeps waiting or is skipped. Also
-    return the first cause of a skip. Raises StepError if a condition cannot be evaluated."""
+    return the first cause of a skip. Raises StepStartError if a condition cannot be evaluated."""
     needed = plan.join or len(plan.after)
     fulfilled, waiting, cause = 0, 0, ""
     for edge in plan.after:
@@ -171,7 +171,7 @@ def inputs_of(state: State, flow: Workflow, plan: StepPlan) -> dict[int, bytes]:
 
 def payload_parts(plan: StepPlan, inputs: Mapping[int, bytes], item: bytes = b"") -> list[bytes]:
     """Return the pieces of a payload. The size is checked before they are joined, because a step
-    may repeat a large output thousands of times. Raises StepError."""
+    may repeat a large output thousands of times. Raises StepStartError."""
     parts = [plan.texts[0]]
     for input_ref, text in zip(plan.inputs, plan.texts[1:], strict=True):
         parts += (item if input_ref == MAP_ITEM_REF else inputs[input_ref], text)
@@ -186,7 +186,8 @@ def payload_parts(plan: StepPlan, inputs: Mapping[int, bytes], item: bytes = b""
 def payload_of(
     state: State, flow: Workflow, plan: StepPlan, item: bytes = b"", *, failures: bytes = b"{}"
 ) -> bytes:
-    """Build the payload of a step's job. `failures` is for a failure handler. Raises StepError."""
+    """Build the payload of a step's job. `failures` is for a failure handler. Raises
+    StepStartError."""
     if not plan.inputs:
         return plan.texts[0]
     inputs = inputs_of(state, flow, plan) | {FAILURES_REF: failures}
@@ -195,7 +196,7 @@ def payload_of(
 
 def payloads_of(state: State, flow: Workflow, plan: StepPlan, items: list[bytes]) -> list[bytes]:
     """Build the payload for each item. The constant parts are built once, because there may be
-    100,000 items. Raises StepError."""
+    100,000 items. Raises StepStartError."""
     if plan.inputs.count(MAP_ITEM_REF) != 1:
         return [payload_of(state, flow, plan, item) for item in items]
     at = plan.inputs.index(MAP_ITEM_REF)
@@ -207,7 +208,7 @@ def payloads_of(state: State, flow: Workflow, plan: StepPlan, items: list[bytes]
 
 
 def check_nesting_depth(plan: StepPlan, payloads: Iterable[bytes]) -> None:
-    """Raise StepError if a payload is nested too deeply for some decoders.
+    """Raise StepStartError if a payload is nested too deeply for some decoders.
 
     Outputs of jobs are within the nesting limit already, so a few more levels around them do no
     harm. But nested workflows add up their levels.
@@ -279,7 +280,7 @@ def output_of(step: Step) -> bytes:
 
 
 def items_of(level: int, flow: Workflow, plan: StepPlan) -> list[Raw]:
-    """Return the items that a map step runs for. Raises StepError."""
+    """Return the items that a map step runs for. Raises StepStartError."""
     outcome = bytes(flow.steps[plan.each].outcome) if plan.each is not None else b""
     try:
         items = _decode_items(_decode_output(outcome).output if outcome else plan.items or b"null")

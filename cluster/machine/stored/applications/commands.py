@@ -47,7 +47,7 @@ class StoreVersion(Struct, array_like=True, frozen=True, gc=False, tag=350):
 
 
 class ReadRow(Struct, array_like=True, frozen=True, gc=False):
-    """A row as the leader has read it. `stamp` comes from `reducers.stamp_of`."""
+    """A row as the leader has read it. `stamp` comes from `deploys.versions.stamp_of`."""
 
     kind: ReadKind
     name: str

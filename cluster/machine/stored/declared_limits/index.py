@@ -1,8 +1,8 @@
 """Finds the limits that an application's code declares for a job, and counts the jobs under them.
 
-`limit_sources` says whose limits apply. A declared limit has a *scoped* subject, whose name ends
-with its application. It therefore has its own counter, rate limiter and circuit breaker, and no
-other job counts against it.
+`declared_limits.sources` says whose limits apply. A declared limit has a *scoped* subject, whose
+name ends with its application. It therefore has its own counter, rate limiter and circuit breaker,
+and no other job counts against it.
 
 Everything here is derived from other tables, and is not stored.
 """

@@ -78,7 +78,7 @@ class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
     `must_finish` keeps the job from being cancelled once it has begun. From level 18 on,
     `streams_after` passes the job's chunks to the caller's readers, after the chunk with that
     number of the caller's attempt. From level 19 on, `stops_for_locks` says that the worker stops
-    the caller if the call is refused: see `lock_cycles`. With `is_detached`, the wait ends at once
+    the caller if the call is refused: see `locks.cycles`. With `is_detached`, the wait ends at once
     with the job's id, and the job is independent of the function.
     """
 

@@ -137,7 +137,7 @@ def _set_creator(state: State, job: Job, creator: str | None) -> None:
 
 def _needs_its_creator(state: State, job: Job, sender: str | None) -> bool:
     """Return whether the creator means more than a name. It links a called job to its caller, and
-    decides whether a unique key covers all queues of a tenant (see `keys_across_queues`)."""
+    decides whether a unique key covers all queues of a tenant."""
     spec = job.spec_row.spec
     if any(map(caller_in, spec.tags)):
         return True

@@ -291,7 +291,7 @@ def _may_end_together(tables: Tables, block: Block, ids: range) -> bool:
 
 
 def _record_for_undo(state: State, job_ids: list[int], runs: list[BlockRun]) -> bool:
-    """Record the jobs for undo as `UndoLog.record_live` does. Returns False if they need several
+    """Record the jobs for undo as `record_live` does. Returns False if they need several
     pages."""
     log = state.tables.undo_log
     payloads = [*chain.from_iterable(block.payloads_of(ids) for block, ids in runs)]

@@ -44,7 +44,7 @@ class Backlog(Struct, array_like=True, gc=False):
     tenant: str
     events: list[PastEvent]
     size: int = 0  # of the events, in bytes
-    check_ms: int = 0  # when `event_retention.check` next examines the backlog
+    check_ms: int = 0  # when `event_retention.expire_events` next examines the backlog
     is_overdue: bool = False  # the ttl of the first event has passed
     is_held: bool = False  # the first event must stay; this is decided anew at `check_ms`
     readers: dict[int, None] | None = None  # the jobs that have received an event of this name
@@ -82,7 +82,7 @@ class Backlogs:
         self._evictable = SortedList()  # (tenant, topic, rank, name) of the spare backlogs
         self._topic_bytes: dict[tuple[str, str], int] = {}  # of the spare backlogs
         self._topics_by_size = SortedList()  # (tenant, -bytes, topic)
-        # Valid only while one bucket of timers fires: see `event_retention.check`.
+        # Valid only while one bucket of timers fires: see `event_retention.expire_events`.
         self.oldest_job: tuple[tuple[int, int], int] | None = None
 
     def __len__(self) -> int:

@@ -80,7 +80,7 @@ class LockHolders(KeyedTable[int, LockHolder]):
         }
 
     def drop(self, job_id: int) -> None:
-        """Free the job's places. `lock_handover` releases its locks after the command."""
+        """Free the job's places. `locks.handover` releases its locks after the command."""
         row = self.by_job.pop(job_id, None)
         if row is None:
             return

@@ -1,7 +1,7 @@
 """The wait queues of jobs that need locks.
 
 A job takes all its locks atomically when it is assigned, and releases them when the attempt ends,
-except as in `lock_retention`. Until then it waits in a FIFO for each lock. There is one FIFO per
+except as in `locks.retention`. Until then it waits in a FIFO for each lock. There is one FIFO per
 queue, task and priority, so no job waits behind one that no worker serves or that is less urgent.
 Only the first job of a FIFO is ready, and only if all its locks are free. The others are scheduled
 for `BLOCKED_DUE_MS`, so they cost the dispatcher nothing.
@@ -194,6 +194,6 @@ class LockQueues:
 
 def _unsplit(lane: Lane) -> Lane:
     """Return a wait queue's (queue, task, priority) without the task suffix that gives some jobs a
-    separate wait queue: see `lock_handover`."""
+    separate wait queue: see `locks.handover`."""
     queue, name, priority = lane
     return queue, name.partition(SUFFIX_SEPARATOR)[0], priority

@@ -2,7 +2,7 @@
 reason why it has none.
 
 An interval keeps its bounds when the schedule's timing changes, and the next interval starts where
-the last one ended. Lists, alerts, sensors and backfills read it, and `ledger_updates` writes it.
+the last one ended. Lists, alerts, sensors and backfills read it, and `ledgers.updates` writes it.
 
 From feature level 14 on, a pipeline's ledger still knows the intervals that it has *trimmed*. The
 late ones are `unsettled`. The others are `settled`, and merge into ranges whose inputs are known
