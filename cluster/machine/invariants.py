@@ -8,6 +8,7 @@ from cluster.machine.base.schedule_timing_types import key_bucket
 from cluster.machine.reducers.imports.receipts import imported_as
 from cluster.machine.reducers.jobs.storage.invariants import check_storage, shared_timers
 from cluster.machine.reducers.schedules.invariants import check_schedules
+from cluster.machine.reducers.side_tables import LIMIT_KEYS, LOCK_REQUESTS, SIDE_TABLES
 from cluster.machine.reducers.workflows.unique_keys import stored_key
 from cluster.machine.state import State
 from cluster.machine.stored.jobs import lifecycle
@@ -41,7 +42,7 @@ def check_invariants(state: State) -> None:
     _check_lock_queues(state)
     _check_worker_jobs(state)
     _check_keys(state)
-    _check_notes(state)
+    _check_side_tables(state)
     _check_timers(state)
     check_schedules(state)
     for table in state.tables.standalone.values():
@@ -212,12 +213,15 @@ def _check_worker_jobs(state: State) -> None:
         )
 
 
-def _check_notes(state: State) -> None:
-    jobs, dead = state.tables.jobs, state.tables.dead
-    orphans = [i for i in state.tables.job_notes.by_job if i not in jobs and i not in dead]
-    assert not orphans, f"jobs {orphans} are gone, and their notes are not"
-    orphans = [i for i in state.tables.spending if i not in jobs and i not in dead]
-    assert not orphans, f"jobs {orphans} are gone, but their costs remain"
+def _check_side_tables(state: State) -> None:
+    tables = state.tables
+    for table in SIDE_TABLES:
+        gone = {job_id for job_id in table.rows(tables) if not tables.is_live_or_dead(job_id)}
+        if table in (LIMIT_KEYS, LOCK_REQUESTS):
+            gone -= tables.stopping.by_job.keys()
+        assert not gone, f"jobs {sorted(gone)} are gone, but remain in {table.rows}"
+    for rows in (tables.lock_holders.by_job, tables.functions.failed_steps.by_job):
+        assert not rows or tables.functions.by_job, "rows remain of functions that are gone"
 
 
 def _check_keys(state: State) -> None:

@@ -29,7 +29,7 @@ def root(tmp_path: Path) -> Path:
 
 
 def test_a_subject_selects_the_folders_with_exactly_its_name(root: Path) -> None:
-    assert folders_of("locks", root) == [root / "machine/stored/locks", root / "services/locks"]
+    assert folders_of("locks", root) == [root / "machine/locks", root / "services/locks"]
     assert folders_of("services", root) == [root / "services"]
 
 

@@ -1,8 +1,49 @@
-"""Bulk checks for whether jobs have entries in side tables, such as locks, keys or notes."""
+"""Declares the side tables of jobs, which hold the data that only some jobs have.
 
-from collections.abc import Collection, Mapping
+Code that removes a job calls `drop_side_data`, and names the tables that it handles itself. So the
+rows of a new table are dropped by default. Only the completion of jobs, which is the hot path, has
+its own code for each table: see `attempts.assign_and_complete`.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+from operator import attrgetter
+from typing import NamedTuple
 
 from cluster.machine.tables import Tables
+
+
+class SideTable(NamedTuple):
+    """`drop` does nothing for a job that has no row."""
+
+    rows: Callable[[Tables], Mapping[int, object]]
+    drop: Callable[[Tables, int], object]
+
+
+LIMIT_KEYS = SideTable(
+    rows=attrgetter("job_keys.jobs"),
+    drop=lambda tables, job_id: tables.job_keys.drop(job_id),
+)
+NOTES = SideTable(
+    rows=attrgetter("job_notes.by_job"),
+    drop=lambda tables, job_id: tables.job_notes.take(job_id),
+)
+COSTS = SideTable(
+    rows=attrgetter("spending"),
+    drop=lambda tables, job_id: tables.spending.pop(job_id, None),
+)
+CHECKPOINTS = SideTable(
+    rows=attrgetter("checkpoints.states"),
+    drop=lambda tables, job_id: tables.checkpoints.drop(job_id),
+)
+JOURNALS = SideTable(
+    rows=attrgetter("functions.by_job"),
+    drop=lambda tables, job_id: tables.functions.drop(job_id),
+)
+LOCK_REQUESTS = SideTable(
+    rows=attrgetter("lock_queues.by_job"),
+    drop=lambda tables, job_id: tables.lock_queues.forget(job_id),
+)
+SIDE_TABLES = (LIMIT_KEYS, NOTES, COSTS, CHECKPOINTS, JOURNALS, LOCK_REQUESTS)
 
 
 def has_any(rows: Mapping[int, object], job_ids: Collection[int]) -> bool:
@@ -10,13 +51,18 @@ def has_any(rows: Mapping[int, object], job_ids: Collection[int]) -> bool:
     return bool(rows) and not rows.keys().isdisjoint(job_ids)
 
 
-def have_side_data(tables: Tables, job_ids: Collection[int], *, keys: bool = True) -> bool:
-    """Return whether any of these jobs has side-table entries that must be removed when it ends."""
-    return (
-        has_any(tables.lock_queues.by_job, job_ids)
-        or (keys and has_any(tables.job_keys.jobs, job_ids))
-        or has_any(tables.job_notes.by_job, job_ids)
-        or has_any(tables.spending, job_ids)
-        or has_any(tables.checkpoints.states, job_ids)
-        or has_any(tables.functions.by_job, job_ids)
-    )
+def have_side_data(
+    tables: Tables, job_ids: Collection[int], *, besides: Collection[SideTable] = ()
+) -> bool:
+    """Return whether any of these jobs has a row in a side table."""
+    for table in SIDE_TABLES:
+        if (rows := table.rows(tables)) and table not in besides and has_any(rows, job_ids):
+            return True
+    return False
+
+
+def drop_side_data(tables: Tables, job_id: int, *, besides: Collection[SideTable] = ()) -> None:
+    """Delete a job's rows from the side tables."""
+    for table in SIDE_TABLES:
+        if table.rows(tables) and table not in besides:
+            table.drop(tables, job_id)

@@ -42,6 +42,7 @@ from cluster.machine.reducers.ledgers.updates import job_refusal, record_reopeni
 from cluster.machine.reducers.limits.argument_keys import change_keys
 from cluster.machine.reducers.mailboxes.retention import start_retention as retire_mailbox
 from cluster.machine.reducers.registry import reduces
+from cluster.machine.reducers.side_tables import drop_side_data
 from cluster.machine.state import State
 from cluster.machine.stored.durable.rows import REFUSE, REPEAT, Decision, Trim
 from cluster.machine.stored.jobs import lifecycle
@@ -342,14 +343,9 @@ def delete_dead_letter(state: State, job_id: int) -> DeadJob | None:
     tables = state.tables
     letter = tables.dead.drop(job_id)
     if letter is not None:
-        tables.job_keys.drop(job_id)
-        tables.job_notes.take(job_id)
-        tables.spending.pop(job_id, None)
-        tables.checkpoints.drop(job_id)
-        tables.functions.drop(job_id)
+        drop_side_data(tables, job_id)
         tables.callers.forget_calls(job_id)
         retire_mailbox(state, job_id)
-        tables.lock_queues.forget(job_id)
     return letter
 
 

@@ -13,6 +13,7 @@ from cluster.machine.reducers.jobs.keys.unique_and_idempotency_keys import relea
 from cluster.machine.reducers.journals.clean_up import note_cancelled_waits
 from cluster.machine.reducers.journals.loose_ends import end_loose_end
 from cluster.machine.reducers.limits.circuit_breakers import end_probe
+from cluster.machine.reducers.side_tables import JOURNALS, LOCK_REQUESTS, drop_side_data
 from cluster.machine.state import State
 from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.stored.jobs.dead_letter_rows import DeadJob
@@ -62,12 +63,8 @@ def finish_job(
         if extra.schedule_id:
             state.runs_ended.append(job)
     if state_after != lifecycle.FAILED:  # a dead letter keeps its side data
-        if tables.job_keys.jobs:
-            tables.job_keys.drop(job.id)
-        if finished.notes:
-            tables.job_notes.take(job.id)
-        if tables.checkpoints.states:
-            tables.checkpoints.drop(job.id)
+        # The job's locks are handed over after the command.
+        drop_side_data(tables, job.id, besides=(JOURNALS, LOCK_REQUESTS))
         if tables.functions.by_job:
             end_functions(state, [job], effects)
     elif tables.functions.by_job:

@@ -23,7 +23,7 @@ from cluster.machine.reducers.alerts.views import escalations, incident_response
 from cluster.machine.reducers.applications.resource_type import forget_application
 from cluster.machine.reducers.jobs.storage import create_delay_discard
 from cluster.machine.reducers.schedules.definition_reducers import delete_schedule
-from cluster.machine.reducers.side_tables import have_side_data
+from cluster.machine.reducers.side_tables import drop_side_data, have_side_data
 from cluster.machine.reducers.splits.cross_tenant_references import queue_of, queues_of
 from cluster.machine.reducers.undo.deleted_tenant_cleanup import remove_queues
 from cluster.machine.state import State
@@ -144,40 +144,25 @@ class TenantRemoval:
             state.totals.skipped += entry.live
             ids = create_delay_discard.discard(state, entry)
             for job_id in ids if have_side_data(tables, ids) else ():
-                self._drop_side_data(job_id)
+                drop_side_data(tables, job_id)
                 yield
             yield
         for row in [*tables.stopping.by_job.values()]:
             if row.letter.job.spec_row.spec.queue in queues:
                 tables.stopping.drop(row)
                 create_delay_discard.release(state, row.letter.job, lifecycle.RUNNING)
-                self._drop_side_data(row.letter.job.id)
+                drop_side_data(tables, row.letter.job.id)
             yield
         for queue in [name for name in tables.dead.by_queue if self._is_removed(name)]:
             for job_id in tables.dead.ids_in(queue):
                 tables.dead.drop(job_id)
-                self._drop_side_data(job_id)
+                drop_side_data(tables, job_id)
                 yield
         idle = tables.idle_queues
         for name in [name for name in idle or () if name in queues]:
             assert idle is not None
             del idle[name], tables.queues[name]
         state.attempts_ended = []
-
-    def _drop_side_data(self, job_id: int) -> None:
-        tables = self._tables
-        if tables.job_keys.jobs:
-            tables.job_keys.drop(job_id)
-        if tables.job_notes.by_job:
-            tables.job_notes.take(job_id)
-        if tables.spending:
-            tables.spending.pop(job_id, None)
-        if tables.checkpoints.states:
-            tables.checkpoints.drop(job_id)
-        if job_id in tables.functions.by_job:
-            tables.functions.drop(job_id)
-        if job_id in tables.lock_queues.by_job:
-            tables.lock_queues.forget(job_id)
 
     def workers(self) -> Iterator[None]:
         tables = self._tables

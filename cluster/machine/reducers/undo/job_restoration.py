@@ -32,6 +32,7 @@ from cluster.machine.reducers.journals.repair_decisions import restoration_check
 from cluster.machine.reducers.journals.steps_kept_on_retry import apply_trim, plan_trim
 from cluster.machine.reducers.ledgers.updates import job_refusal, record_reopening, workflow_refusal
 from cluster.machine.reducers.registry import reduces
+from cluster.machine.reducers.side_tables import COSTS, drop_side_data
 from cluster.machine.reducers.undo.deleted_schedules import restore_schedule
 from cluster.machine.reducers.workflows.compensation import add_outcomes
 from cluster.machine.reducers.workflows.teardowns import scopes_to_repeat
@@ -429,11 +430,7 @@ def _revert_replay(
     tables.jobs.remove(job_id)
     tables.release_spec(job.spec_row)
     state.totals.revived -= 1
-    tables.job_keys.drop(job_id)
-    tables.checkpoints.drop(job_id)
-    tables.functions.drop(job_id)
-    tables.job_notes.take(job_id)
-    tables.lock_queues.forget(job_id)
+    drop_side_data(tables, job_id, besides=(COSTS,))
     tables.dead.add(letter)
     _restore_side_tables(state, job_id, side_data._replace(callbacks={}))
     move_checkpoint_to_letter(state, job_id)

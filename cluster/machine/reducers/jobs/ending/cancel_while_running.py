@@ -15,6 +15,12 @@ from cluster.machine.reducers.jobs.cost_totals import (
 from cluster.machine.reducers.jobs.ending.side_data_for_history import with_side_data
 from cluster.machine.reducers.jobs.finishing import end_functions, release_worker
 from cluster.machine.reducers.jobs.keys.unique_and_idempotency_keys import release_unique
+from cluster.machine.reducers.side_tables import (
+    JOURNALS,
+    LIMIT_KEYS,
+    LOCK_REQUESTS,
+    drop_side_data,
+)
 from cluster.machine.state import State
 from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.stored.jobs.dead_letter_rows import DeadJob
@@ -34,8 +40,6 @@ def cancel_running(state: State, job: Job, reason: str, effects: Effects) -> Non
         finished = with_cost(tables, finished)
     effects.jobs_stopping.append((job.worker_id, job.id, job.attempt))
     effects.jobs_finished.append(finished)
-    if finished.notes:
-        tables.job_notes.take(job.id)
     state.timers.release(job)
     tables.workers[job.worker_id].running.pop(job.id)
     schedule_id = ""
@@ -44,8 +48,8 @@ def cancel_running(state: State, job: Job, reason: str, effects: Effects) -> Non
         schedule_id = job.extra.schedule_id
         if job.extra.unique_key:
             release_unique(state, job.extra, job.id)
-    if tables.checkpoints.states:
-        tables.checkpoints.drop(job.id)
+    # The job keeps its limit keys and its locks until it has stopped.
+    drop_side_data(tables, job.id, besides=(JOURNALS, LIMIT_KEYS, LOCK_REQUESTS))
     if tables.functions.by_job:
         end_functions(state, [job], effects)
     tables.jobs.remove(job.id)

@@ -33,7 +33,7 @@ from cluster.machine.reducers.jobs import cost_totals
 from cluster.machine.reducers.jobs.ending.side_data_for_history import needs_lookup
 from cluster.machine.reducers.jobs.keys.request_runs import release_completed
 from cluster.machine.reducers.jobs.storage.waiting_job_ranges import BlockRun
-from cluster.machine.reducers.side_tables import has_any, have_side_data
+from cluster.machine.reducers.side_tables import LIMIT_KEYS, has_any, have_side_data
 from cluster.machine.state import State
 from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.stored.jobs.dead_letter_rows import (
@@ -282,7 +282,8 @@ def block_runs(state: State, job_ids: list[int]) -> list[BlockRun]:
             return []
         found.append(BlockRun(block, run))
         index += len(run)
-    return found if state.uses_fast_paths and not have_side_data(tables, ids, keys=False) else []
+    is_plain = state.uses_fast_paths and not have_side_data(tables, ids, besides=(LIMIT_KEYS,))
+    return found if is_plain else []
 
 
 def _may_end_together(tables: Tables, block: Block, ids: range) -> bool:
