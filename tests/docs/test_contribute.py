@@ -14,12 +14,13 @@ from cluster.machine.commands import TAGS
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/understand/contribute.md").read_text(encoding="utf-8")
 RESOURCE_TYPE = Path(__file__).with_name("resource_type")
-FILE = re.compile(r"\[`(\S+)`\]\(\.\./\.\./tests/docs/resource_type/\1\)")
+FILE = re.compile(r"\[`(\S+)`\]\(\.\./\.\./tests/docs/resource_type/\1(?:/__init__\.py)?\)")
 LINE = re.compile(r"^\| `(\S+\.py)` \| `(.+)` \|$", re.MULTILINE)
-# Maps the first word of each line in the page to the source line before which it is inserted.
+# Maps the start of each line in the page to the source line before which it is inserted.
 PLACES = {
-    '"snippets",': '    "upgrade_restore_clock_commands",',
-    "from": "from .resources.workers",
+    "from cluster": "from cluster.machine.stored.splits",
+    "SNIPPET_TYPE,": "    CLUSTER_TYPE,",
+    "from .": "from .resources.workers",
     "snippets:": "    secrets: Secrets",
     '"snippets":': '    "tls": ',
 }
@@ -52,21 +53,23 @@ sys.exit(asyncio.run(use(Path(sys.argv[1]))))
 
 @pytest.mark.extended
 @pytest.mark.real
-def test_six_files_and_four_lines_make_a_resource_type(tmp_path: Path) -> None:
+def test_six_modules_and_five_lines_make_a_resource_type(tmp_path: Path) -> None:
     copy = tmp_path / "copy"
     for package in ("cluster", "quorate"):
         # The bytecode is copied too, except for files that another process is writing.
         shutil.copytree(ROOT / package, copy / package, ignore=shutil.ignore_patterns("*.pyc.*"))
     section = PAGE.partition("## A replicated thing")[2]
     files, lines = FILE.findall(section), LINE.findall(section)
-    assert (len(files), len(lines)) == (6, 4)
-    for name in files:
-        assert not (copy / name).exists()
+    assert (len(files), len(lines)) == (6, 5)
+    modules = [path.relative_to(RESOURCE_TYPE) for path in RESOURCE_TYPE.rglob("*.py")]
+    for name in modules:
+        assert any(map(name.is_relative_to, files)) and not (copy / name).exists()
         text = (RESOURCE_TYPE / name).read_text(encoding="utf-8")
         free = re.sub(r"tag=13(\d)", lambda tag: f"tag={max(TAGS) + 1 + int(tag[1])}", text)
+        (copy / name).parent.mkdir(exist_ok=True)
         (copy / name).write_text(free, encoding="utf-8")
     for name, line in lines:
-        place = PLACES[line.split(" ")[0]]
+        place = next(PLACES[start] for start in PLACES if line.startswith(start))
         old = (copy / name).read_text(encoding="utf-8")
         indent = place[: len(place) - len(place.lstrip())]
         assert old.count(f"\n{place}") == 1, f"{name}: where is {place!r}?"

@@ -12,14 +12,14 @@ from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.base.command_results import DONE, Rejected
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9
-from cluster.machine.snippets import (  # type: ignore[import-not-found]
+from cluster.machine.state import State
+from cluster.machine.stored.audit.commands import Signed
+from cluster.machine.stored.snippets import (  # type: ignore[import-not-found]
     DeleteSnippet,
     PutSnippet,
     Snippet,
     Snippets,
 )
-from cluster.machine.state import State
-from cluster.machine.stored.audit.commands import Signed
 from cluster.machine.stored.tenants.commands import DropTenant
 from cluster.services.base.errors import problem_from_rejection
 

@@ -1,4 +1,4 @@
-"""Tests in a copy of the code that a new resource type takes only one module and one line."""
+"""Tests in a copy of the code that a new resource type takes only one module and its entry."""
 
 import os
 import re
@@ -20,16 +20,16 @@ ROOT = HERE.parent.parent
 
 @pytest.mark.extended
 @pytest.mark.real
-def test_one_module_and_one_line_make_a_resource_type(tmp_path: Path) -> None:
+def test_one_module_and_its_entry_make_a_resource_type(tmp_path: Path) -> None:
     copy = tmp_path / "cluster"
     shutil.copytree(ROOT / "cluster", copy, ignore=shutil.ignore_patterns("__pycache__"))
     resource_type = (HERE / "example_resource_type.py").read_text(encoding="utf-8")
     free = re.sub(r"tag=13(\d)", lambda tag: f"tag={max(c.TAGS) + 1 + int(tag[1])}", resource_type)
-    (copy / "machine" / "snippets.py").write_text(free, encoding="utf-8")
+    (copy / "machine" / "stored" / "snippets.py").write_text(free, encoding="utf-8")
     resource_types = copy / "machine" / "resource_types.py"
-    resource_types.write_text(
-        resource_types.read_text().replace("MODULES = (\n", 'MODULES = (\n    "snippets",\n')
-    )
+    with resource_types.open("a") as source:
+        source.write("from cluster.machine.stored.snippets import SNIPPET_TYPE\n")
+        source.write("RESOURCE_TYPES += (SNIPPET_TYPE,)\n")
     shutil.copy(HERE / "new_resource_type_story.py", tmp_path)
     ended = subprocess.run(
         [sys.executable, "new_resource_type_story.py"],

@@ -1,6 +1,7 @@
 """Support for simple named resources: a table of immutable rows with a put and a delete command.
 
-`tests/machine/example_resource_type.py` is a complete example.
+docs/understand/contribute.md has a complete example.
+`reducers.put_and_delete` applies the commands.
 """
 
 from itertools import islice, takewhile

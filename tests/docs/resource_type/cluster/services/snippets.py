@@ -1,7 +1,9 @@
 """Stores, shows and deletes snippets: texts that jobs are made from."""
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.snippets import DeleteSnippet, PutSnippet, Snippet, snippets
+from cluster.machine.stored.snippets.commands import DeleteSnippet, PutSnippet
+from cluster.machine.stored.snippets.rows import Snippet
+from cluster.machine.stored.snippets.tables import Snippets
 from cluster.services.access.named_rows import named_row, page_of_rows
 from cluster.services.access.proposing import propose
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -16,11 +18,11 @@ def _view(row: Snippet) -> SnippetView:
 
 
 async def list_snippets(node: NodeParts, query: NamesQuery) -> Page[SnippetView]:
-    return await page_of_rows(node, query, snippets(node.raft.state), _view)
+    return await page_of_rows(node, query, node.raft.state.tables[Snippets], _view)
 
 
 def get_snippet(node: NodeParts, name: str) -> SnippetView:
-    return _view(named_row(name, snippets(node.raft.state)))
+    return _view(named_row(name, node.raft.state.tables[Snippets]))
 
 
 async def put_snippet(node: NodeParts, name: str, request: SnippetRequest) -> SnippetView:

@@ -1,0 +1,1 @@
+"""Snippets: texts that jobs are made from."""
