@@ -86,7 +86,8 @@ JOB_STORAGE = ("cluster.machine.stored.jobs.storage", "cluster.machine.reducers.
 # Patterns of what only the job storage may do, each with an example.
 STORAGE_ONLY = {
     "TakenJobs": "isinstance(jobs, TakenJobs)",
-    r"jobs\.(rows\b(?!\()|unordered|blocks|block_of|in_blocks|part_holding)": "jobs.unordered",
+    r"(?<!stored\.)jobs\.rows\b(?!\()": "tables.jobs.rows",
+    r"jobs\.(unordered|blocks|block_of|in_blocks|part_holding)": "jobs.unordered",
     r"\.(block|slices)\b": "entry.block",
     r"isinstance\(\s*.*,.*\bJob\b": "isinstance(entry, Job)",
     r"(is|is not|==|!=|<=|case) \{?Job\b": "set(map(type, entries)) == {Job}",
@@ -320,7 +321,7 @@ FORBIDDEN_IMPORTS = {
     "cluster.machine.apply": "time",
     "cluster.machine.stored.locks.rows": "cluster.machine.reducers.locks.views",
     "cluster.machine.stored.tenants.rows": "cluster.machine.stored.shards.rows",
-    "cluster.machine.reducers.limits.changes": "cluster.machine.reducers.hooks.views",
+    "cluster.machine.reducers.tenants.quotas": "cluster.machine.reducers.shards.shard_map",
     "cluster.timerwheel": "datetime",
     "cluster.raft_state": "cluster.api",
     "cluster.history": "pysyncobj",

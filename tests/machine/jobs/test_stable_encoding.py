@@ -14,9 +14,9 @@ from cluster.machine.stored.stable_encoding import ALWAYS_ENCODED
 ROOT = Path(__file__).parents[3]
 CHECK = """
 import msgspec, test_golden_log as golden
-from cluster.machine.jobs.stable_encoding import encode_stable
-from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows import advancing
+from cluster.machine.stored.stable_encoding import encode_stable
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.reducers.workflows import advancing
 
 for spec in (JobSpec("a"), JobSpec("a", first=1), JobSpec("a", second="x")):
     assert msgspec.msgpack.decode(encode_stable(spec), type=JobSpec) == spec
