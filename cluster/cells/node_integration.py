@@ -62,7 +62,7 @@ from cluster.cells.stranded_work import (
     split_towards,
 )
 from cluster.machine.commands import Command
-from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.cells import directory
 from cluster.machine.reducers.shards.shard_map import shard_map
 from cluster.machine.reducers.splits.views import splits
 from cluster.machine.stored.cells.commands import (
@@ -124,7 +124,7 @@ class CellRuntime:
         self._replaced_pollers: dict[str, tuple[tuple[str, ...], float]] = {}  # URLs, last poll
         # Set once the other cells had a chance to say that this cluster was replaced.
         self._first_contact = asyncio.Event()
-        if node.raft.is_leader and len(tables.cells(node.raft.state)) < 2:
+        if node.raft.is_leader and len(directory.cells(node.raft.state)) < 2:
             self._first_contact.set()
         self.splitter = SplitCoordinator(node, self.peers)
         self.shard_change = ShardChangeLock(node)
@@ -139,7 +139,7 @@ class CellRuntime:
 
     @property
     def name(self) -> str:
-        return tables.own_cell(self._raft.state)
+        return directory.own_cell(self._raft.state)
 
     @property
     def is_replaced(self) -> bool:
@@ -154,9 +154,9 @@ class CellRuntime:
     @property
     def is_confirmed(self) -> bool:
         state = self._raft.state
-        if tables.identity(state) is None:
+        if directory.identity(state) is None:
             return not (self._node.settings.restore_awaits_cells and state.first_id_after_restore)
-        return tables.is_confirmed(state)
+        return directory.is_confirmed(state)
 
     # -- requests --------------------------------------------------------------------------------
 
@@ -216,7 +216,7 @@ class CellRuntime:
 
     def problem_with(self, queue: str) -> ProblemError | None:
         """Return the error for a job or a worker of this queue, unless this cell may take it."""
-        owner = tables.owner_of(self._raft.state, queue)
+        owner = directory.owner_of(self._raft.state, queue)
         if owner is None or owner == self.name:
             return self.unready()
         return ProblemError(
@@ -255,7 +255,9 @@ class CellRuntime:
         response = await handler(request)
         response.headers[OWN_CELL_HEADER] = self.name
         caller = PRINCIPAL.get()
-        active = tables.cells(self._raft.state).active() if caller.id and not caller.tenant else []
+        active = (
+            directory.cells(self._raft.state).active() if caller.id and not caller.tenant else []
+        )
         response.headers[ALL_CELLS_HEADER] = ",".join(row.name for row in active)
         return response
 
@@ -294,7 +296,7 @@ class CellRuntime:
         if self._subscriber is not None:
             return await self._subscriber.await_copy(record)
         if self.publisher is None or not (others := self.publisher.other_cells()):
-            return len(tables.cells(self._raft.state).active()) < 2
+            return len(directory.cells(self._raft.state).active()) < 2
         lagging_cells = await self.publisher.await_copies()
         return any(cell not in lagging_cells for cell in others)
 
@@ -305,7 +307,7 @@ class CellRuntime:
         once the keys are gone, because the tenant may have stored something in between.
         """
         tenant = request.match_info["name"]
-        cell = tables.cell_of(self._raft.state, tenant)
+        cell = directory.cell_of(self._raft.state, tenant)
         if cell == HOME:
             return await self._publish(handler, request)
         if (error_response := await self._delete_in(cell, request)) is not None:
@@ -336,7 +338,7 @@ class CellRuntime:
         return web.Response(status=reply.status, body=reply.body, content_type=PROBLEM_TYPE)
 
     def urls_of(self, cell: str) -> tuple[str, ...]:
-        row = tables.cells(self._raft.state).find(cell)
+        row = directory.cells(self._raft.state).find(cell)
         return () if row is None else row.urls
 
     # -- the leader's work -----------------------------------------------------------------------
@@ -409,7 +411,7 @@ class CellRuntime:
                 await self._confirm_if_equal_to([HOME])
             return CHECK_SECONDS if subscriber.is_stuck else 0.0
         assert self.publisher is not None
-        if tables.identity(self._raft.state) is None:
+        if directory.identity(self._raft.state) is None:
             return CHECK_SECONDS
         publisher = self.publisher
         asks_all = not self._first_contact.is_set()
@@ -455,7 +457,7 @@ class CellRuntime:
         """
         state = self._raft.state
         is_expected = self._node.settings.restore_awaits_cells or splits(state).current
-        return bool(is_expected) and len(tables.cells(state).active()) < 2
+        return bool(is_expected) and len(directory.cells(state).active()) < 2
 
     async def _send_clusters(self, cell: str) -> CellResponse:
         return await self.peers.call(

@@ -47,7 +47,7 @@ from cluster.cells.shard_routing import (
     switches_sharded_queue,
 )
 from cluster.cells.stranded_work import holds_work_of
-from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.cells import directory
 from cluster.machine.reducers.shards.shard_map import shard_map
 from cluster.machine.state import State
 from cluster.machine.stored.cells.tables import HOME, ID_RANGE_BITS
@@ -79,11 +79,11 @@ class CellRouter:
     ) -> web.StreamResponse | None:
         """Return another cell's response, or None if this cell has to answer."""
         state, endpoint = self._node.raft.state, endpoint_handler.endpoint
-        own_cell, hops = tables.own_cell(state), request.headers.getall(ROUTED_TO, [])
+        own_cell, hops = directory.own_cell(state), request.headers.getall(ROUTED_TO, [])
         if (
             principal.is_pinned
             and principal.cell != own_cell
-            and tables.cells(state).find(principal.cell) is None
+            and directory.cells(state).find(principal.cell) is None
         ):
             raise ProblemError(
                 "unknown_cell", f"No cell is called {principal.cell:.40}. See `quorate cells list`."
@@ -119,7 +119,7 @@ class CellRouter:
         principal: Principal,
     ) -> web.StreamResponse | None:
         endpoint = endpoint_handler.endpoint
-        own_cell = tables.own_cell(self._node.raft.state)
+        own_cell = directory.own_cell(self._node.raft.state)
         if len(request.headers.getall(ROUTED_TO, [])) >= HOPS_MAX:
             raise ProblemError(
                 "not_ready",
@@ -162,7 +162,7 @@ class CellRouter:
             if shard := await shard_of_request(node, request, handler, spans_cells=True):
                 return [shard], True
             raise
-        if cells != [tables.own_cell(node.raft.state)] and (
+        if cells != [directory.own_cell(node.raft.state)] and (
             shard := await shard_of_request(node, request, handler, spans_cells=False)
         ):
             return [shard], True
@@ -187,7 +187,7 @@ class CellRouter:
         """Apply a repeatable request in every cell, and return the response of `home`. A cell that
         fails does not hold up the others."""
         await request.read()  # A streamed body could be sent only once.
-        rows = tables.cells(self._node.raft.state).active()
+        rows = directory.cells(self._node.raft.state).active()
         cells = sorted({HOME, *(row.name for row in rows)})
         responses: dict[str, web.StreamResponse] = {}
 
@@ -294,9 +294,9 @@ class CellRouter:
 
     def _urls(self, cell: str) -> list[str]:
         raft = self._node.raft
-        if cell == tables.own_cell(raft.state):
+        if cell == directory.own_cell(raft.state):
             return [raft.own_url]
-        row = tables.cells(raft.state).find(cell)
+        row = directory.cells(raft.state).find(cell)
         return self._peers.ranked_urls(cell, () if row is None else row.urls)
 
     def _headers(self, request: web.Request, cell: str) -> CIMultiDict[str]:
@@ -406,14 +406,14 @@ class CellChoice:
 
     def name(self, kind: str, name: object) -> None:
         if isinstance(name, str) and name:
-            cell = tables.owner_of(self._state, name) or self._default
+            cell = directory.owner_of(self._state, name) or self._default
             if cell is not None and self.cells != [cell] and not self._is_stranded(name):
                 self.restrict_to([cell], f"the {kind} {name!r:.130}")
 
     def _is_stranded(self, name: str) -> bool:
         """Return whether the caller has chosen this cell, and the name's tenant has stranded work
         here. Admission still refuses new jobs for that tenant."""
-        is_here = self._is_pinned and self.cells == [tables.own_cell(self._state)]
+        is_here = self._is_pinned and self.cells == [directory.own_cell(self._state)]
         return is_here and holds_work_of(self._state, name.partition(".")[0])
 
     def id(self, text: object) -> None:
@@ -441,7 +441,7 @@ class CellChoice:
         those split from it, without the removed ones.
         """
         family: dict[str, bool] = {}
-        for row in sorted(tables.cells(self._state).rows(), key=lambda row: row.number):
+        for row in sorted(directory.cells(self._state).rows(), key=lambda row: row.number):
             if row.number == number or row.parent in family:
                 family[row.name] = bool(row.urls)
         return [name for name, is_active in family.items() if is_active]
@@ -514,7 +514,7 @@ async def _covers_all_cells(
         return True
     if shards is None:
         return False
-    is_sent_here = request.headers.getall(ROUTED_TO, []) == [tables.own_cell(node.raft.state)]
+    is_sent_here = request.headers.getall(ROUTED_TO, []) == [directory.own_cell(node.raft.state)]
     return await switches_sharded_queue(node, request, handler, is_sent_here=is_sent_here)
 
 
@@ -525,7 +525,7 @@ async def targets_of(
     ProblemError if the request would span cells."""
     endpoint, own_cell, default = (
         endpoint_handler.endpoint,
-        tables.own_cell(state),
+        directory.own_cell(state),
         principal.cell or HOME,
     )
     path = endpoint.path
@@ -536,7 +536,7 @@ async def targets_of(
     if endpoint.need.is_open:
         return _open_route_targets(state, request)
     if principal.tenant:
-        cell = tables.cell_of(state, principal.tenant)
+        cell = directory.cell_of(state, principal.tenant)
         if default != cell and (default, path) != (HOME, "/v1/audit"):
             raise ProblemError(
                 "forbidden",
@@ -545,7 +545,7 @@ async def targets_of(
             )
         return [default]
     if path == SPLIT_ROUTE:
-        source = tables.cells(state).find(request.match_info["name"])
+        source = directory.cells(state).find(request.match_info["name"])
         return [source.name if source is not None and source.urls else own_cell]
     if endpoint.cells is Cells.NODE:
         is_discovery = path in DISCOVERY_ROUTES and principal.role in ("worker", "submitter")
@@ -563,7 +563,7 @@ async def _targets_by_names(
     """Return the cells that the names and ids in a request allow."""
     endpoint = endpoint_handler.endpoint
     path = endpoint.path
-    own_cell = tables.own_cell(state)
+    own_cell = directory.own_cell(state)
     default = principal.cell or HOME
     choice = CellChoice(state, default, is_pinned=principal.is_pinned)
     if principal.is_pinned:
@@ -592,8 +592,10 @@ def _open_route_targets(state: State, request: web.Request) -> list[str]:
     links carry their own credential, so only the URL counts."""
     choice = CellChoice(state, HOME)
     choice.id(request.match_info.get("link"))
-    owner = tables.owner_of(state, request.match_info.get("name", ""))
-    return choice.cells or ([owner] if owner else [*dict.fromkeys((tables.own_cell(state), HOME))])
+    owner = directory.owner_of(state, request.match_info.get("name", ""))
+    return choice.cells or (
+        [owner] if owner else [*dict.fromkeys((directory.own_cell(state), HOME))]
+    )
 
 
 def _narrow_by_url(
@@ -604,7 +606,7 @@ def _narrow_by_url(
         choice.narrow_by_path_id(ids[0])
     elif path.startswith(TENANT_ROUTE):
         if (tenant := path_params["name"]) != NO_TENANT:
-            choice.restrict_to([tables.cell_of(state, tenant)], f"the tenant {tenant:.40}")
+            choice.restrict_to([directory.cell_of(state, tenant)], f"the tenant {tenant:.40}")
     elif not path.startswith(UNPREFIXED_ROUTES):
         choice.name(
             "name",

@@ -13,7 +13,7 @@ from cluster.api.http.endpoint_framework import EndpointHandler
 from cluster.api.http.minimal_http import BATCH_PATH, JOBS_PATH
 from cluster.api.http.submission_keys import KEY_NUMBER
 from cluster.api.jobs.batch_body import check_batch_size, decode_batch
-from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.cells import directory
 from cluster.machine.state import State
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base.decoding import BodyDecoder
@@ -41,7 +41,7 @@ def cell_of_outbox_batch(state: State, request: web.Request) -> str:
     if KEY_NUMBER.name not in request.headers:
         return ""
     number = cell_number_in(request.headers.get("Idempotency-Key", ""))
-    return next((row.name for row in tables.cells(state).active() if row.number == number), "")
+    return next((row.name for row in directory.cells(state).active() if row.number == number), "")
 
 
 async def switches_sharded_queue(
@@ -56,7 +56,7 @@ async def switches_sharded_queue(
             return False
     queue = request.match_info["name"]
     if is_sent_here:
-        return tables.owner_of(node.raft.state, queue) is None
+        return directory.owner_of(node.raft.state, queue) is None
     return queue == "*" or has_sharded_jobs(node, queue)
 
 

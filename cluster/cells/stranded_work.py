@@ -10,7 +10,7 @@ from cluster.machine import views
 from cluster.machine.base.named_resources import NamedTable
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.reducers.cells import directory
-from cluster.machine.reducers.tenants import views as access_views
+from cluster.machine.reducers.tenants import views as tenants_views
 from cluster.machine.state import State
 from cluster.machine.stored.cells import rows as cells_rows
 
@@ -66,8 +66,8 @@ def holds_work_of(state: State, tenant: str) -> bool:
     """Return whether this cell has unfinished work, dead letters or schedules of a tenant."""
     prefix = f"{tenant}."
     return bool(
-        access_views.tenant_pending_count(state, tenant)
-        or access_views.tenant_running_count(state, tenant)
+        tenants_views.tenant_pending_count(state, tenant)
+        or tenants_views.tenant_running_count(state, tenant)
         or tenant in state.tables.workflows.usage.by_owner
         or views.schedule_count_under(state, prefix)
         or any(queue.startswith(prefix) for queue in state.tables.dead.by_queue)

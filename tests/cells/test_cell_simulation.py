@@ -30,7 +30,7 @@ from cluster.machine.commands import (
     SubmitJobs,
     decode_batch,
 )
-from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.cells import directory as cell_directory
 from cluster.machine.stored.access.commands import AddKey, OpenAccess, RevokeKey
 from cluster.machine.stored.access.rows import Key
 from cluster.machine.stored.cells.commands import CopyDirectory, JoinCells, PlaceTenant, PutCell
@@ -64,8 +64,8 @@ def directory(cell: Cell) -> list[set[object]]:
     state = cell.raft.state
     found = (
         state.tables.keys,
-        tables.cells(state),
-        tables.placements(state),
+        cell_directory.cells(state),
+        cell_directory.placements(state),
         state.tables.tenant_records,
     )
     return [set(table.rows()) for table in found]
@@ -99,7 +99,7 @@ class Workload(Simulation):
                     if (cell.name, key.id) in self.revoked:
                         self.fail(f"{cell.name} took back the key {key.id}")
                     placed = self.placed.get(key.tenant, HOME)
-                    if tables.cell_of(cell.raft.state, key.tenant) != placed:
+                    if cell_directory.cell_of(cell.raft.state, key.tenant) != placed:
                         self.fail(f"{cell.name} would misroute")
 
     def maybe_lose_message(self) -> None:
@@ -129,7 +129,7 @@ class Workload(Simulation):
         await commit(self.home, access, PutCell(HOME, (self.home.url,)))
         for name, cell in [*self.cells.items()][1:]:
             await commit(self.home, PutCell(name, (cell.url,), is_new=True))
-            rows = {row.name: row for row in tables.cells(self.home.raft.state).rows()}
+            rows = {row.name: row for row in cell_directory.cells(self.home.raft.state).rows()}
             await commit(cell, JoinCells(rows[name], rows[HOME], SECRET))
 
     async def _round(self, tenants: list[str]) -> None:
@@ -149,7 +149,7 @@ class Workload(Simulation):
 
     async def _submit(self, tenant: str, via: Cell) -> None:
         assert via.raft.state.tables.keys.find(tenant), f"{via.name} lacks a key that it confirmed"
-        owner = self.cells[tables.cell_of(via.raft.state, tenant)]
+        owner = self.cells[cell_directory.cell_of(via.raft.state, tenant)]
         job = JobGroup(JobSpec("work", f"{tenant}.default"), [b"null"])
         (result,) = await commit(owner, SubmitJobs([job]))
         assert result.first not in self.job_ids, f"two jobs have the id {result.first}"

@@ -17,7 +17,7 @@ import pytest
 
 from cluster.cells import directory_replication
 from cluster.machine import views
-from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.cells import directory
 from cluster.machine.stored.access.commands import SetSignOn
 from cluster.machine.stored.access.rows import SignOn
 from cluster.machine.stored.cells.commands import CopyDirectory
@@ -295,7 +295,7 @@ async def test_a_cluster_that_cannot_be_a_cell_is_refused_and_nothing_changes(
         for path in ("/v1/cells/join", "/v1/cells/sync"):
             assert (await cells.call("home", "POST", path, b"\xc1")).refusal == (400, "bad_request")
         for node in cells.nodes.values():
-            assert (node.parts.cells, tables.identity(node.raft.state)) == (None, None)
+            assert (node.parts.cells, directory.identity(node.raft.state)) == (None, None)
 
 
 @pytest.mark.slow
@@ -335,7 +335,7 @@ async def test_a_restored_home_learns_the_cells_and_keeps_what_no_split_has_copi
         home = await cells.restore("home", backup, restore_awaits_cells=True)
         assert not home.leader_duties.is_running
         await c2.start()
-        await until(lambda: tables.cell_of(home.raft.state, "red") == "c2")
+        await until(lambda: directory.cell_of(home.raft.state, "red") == "c2")
         await until(lambda: home.leader_duties.is_running)
         assert jobs_in(cells, "home") == 1
         assert (await cells.must("home", "GET", "/v1/cells/home"))["stranded_tenants"] == ["red"]
@@ -438,7 +438,7 @@ async def test_the_backup_drill_restores_one_cell_and_leaves_the_others_alone(
     assert found["random jobs, restored"] == "1 equal"
     other = plain.nodes["home" if cell == "c2" else "c2"].raft.state
     assert other.totals.submitted == 0
-    assert tables.cells(other).find(cell).urls == (plain.url(cell),)
+    assert directory.cells(other).find(cell).urls == (plain.url(cell),)
 
 
 @pytest.mark.slow

@@ -12,8 +12,7 @@ import pytest
 from cluster.cells import split_coordinator
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, RegionLayout
 from cluster.consensus.regions import lease
-from cluster.machine.reducers.cells import directory as tables
-from cluster.machine.reducers.cells import resource_type as cells_resource_type
+from cluster.machine.reducers.cells import directory
 from cluster.machine.reducers.splits.views import is_founding_cell, splits
 from cluster.node import Node
 from quorate import Client
@@ -89,7 +88,7 @@ async def test_the_handover_waits_until_the_standby_knows_the_new_cell(cells: Ce
     await until(waits_for_standby)
     await cells.start(standby.settings)
     await until(lambda: splits(home.raft.state).current is None)
-    assert tables.cell_of(home.raft.state, "red") == "c2"
+    assert directory.cell_of(home.raft.state, "red") == "c2"
 
 
 @pytest.mark.slow
@@ -159,7 +158,7 @@ async def test_a_worker_may_retry_if_the_cell_becomes_unconfirmed_while_it_conne
     await cells.add("c2")
     url, headers = f"{cells.url('home')}/v1/workers/stream", {"Authorization": f"Bearer {ADMIN}"}
     async with cells.session.ws_connect(url, headers=headers, protocols=[SUBPROTOCOL]) as worker:
-        monkeypatch.setattr(cells_resource_type, "is_confirmed", lambda state: False)
+        monkeypatch.setattr(directory, "is_confirmed", lambda state: False)
         offer = {
             "speaks": ["all_reports"],
             "name": "w",

@@ -30,7 +30,7 @@ from chaos.sim.splits.tenants import PATIENCE_S
 from chaos.sim.splits.world import ADMIN, MOVED, STAYING, Report, World, can_encrypt
 from cluster.machine import invariants
 from cluster.machine.effects import Effects
-from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.cells import directory
 from cluster.machine.stored.cells.tables import HOME
 from cluster.raft_state import RaftState
 from cluster.recovery.__main__ import read_losses
@@ -113,7 +113,7 @@ class FailoverWorld(World):
         self.loop.network.partitions.remove(cut)
         async with self._cell_admin(self.source) as admin:
             await fail_over(admin, "us")
-        await self.until("the directory", lambda: tables.is_confirmed(self.source[0].raft.state))
+        await self.until("the directory", lambda: directory.is_confirmed(self.source[0].raft.state))
         await self.source[0].raft.between_entries()
         self._inherited_jobs = {*self.source[0].raft.state.tables.jobs, *self._standby_ends}
         await asyncio.gather(self._empty_disks(), self._work(2))
@@ -158,7 +158,7 @@ class FailoverWorld(World):
     def _is_standby_ready(self) -> bool:
         standby = self.source[0]
         layout = standby.raft.consensus.members().layout
-        row = tables.cells(self.other[0].raft.state).find(self.source_name)
+        row = directory.cells(self.other[0].raft.state).find(self.source_name)
         return (
             layout is not None
             and layout.region_of(standby.id) == "us"

@@ -28,7 +28,7 @@ from cluster.cells.node_integration import departed_tenants
 from cluster.machine import invariants
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.effects import Effects
-from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.cells import directory
 from cluster.machine.reducers.splits.views import splits
 from cluster.machine.stored.cells.tables import HOME
 from cluster.raft_state import RaftState
@@ -174,7 +174,10 @@ class World(Simulation):
         state, entry = raft.state, (raft.consensus.cluster_id, index)
         ended = [finished.job for finished in effects.jobs_finished]
         for job in (*effects.jobs_assigned, *ended):
-            owner, own = tables.owner_of(state, job.spec_row.spec.queue), tables.own_cell(state)
+            owner, own = (
+                directory.owner_of(state, job.spec_row.spec.queue),
+                directory.own_cell(state),
+            )
             if owner not in (None, own):
                 self.fail(f"{own} has assigned or finished job {job.id}, which belongs to {owner}")
         for job in ended:
@@ -195,7 +198,7 @@ class World(Simulation):
         side = NEW if raft.splits.split_off_at else cluster_id
         if self._digests.setdefault((side, index), digest) != digest:
             self.fail(f"{node.name} differs from another replica at entry {index}")
-        own = tables.own_cell(state)
+        own = directory.own_cell(state)
         if raft.splits.split_off_at:
             self._founding.add(node)
         if index <= self._newest.get(cluster_id, 0):
@@ -204,7 +207,7 @@ class World(Simulation):
         self.trace(f"{own} is at entry {index} on {node.name}, digest {digest:08x}")
         for tenant, owners in self._owners.items():
             owners.discard(cluster_id)
-            if tenant in state.tables.keys.tenants and tables.cell_of(state, tenant) == own:
+            if tenant in state.tables.keys.tenants and directory.cell_of(state, tenant) == own:
                 owners.add(cluster_id)
             if len(owners) > 1:
                 self.fail(f"two cells own {tenant} after entry {index} of {own}")
@@ -216,14 +219,14 @@ class World(Simulation):
 
     def _note_steps(self, node: RaftNode, raft: RaftState) -> None:
         state, row = raft.state, splits(raft.state).current
-        cell = tables.cells(state).find(NEW)
+        cell = directory.cells(state).find(NEW)
         if row is not None:
             self._reach("begun")
         if cell is not None and cell.urls:
             self._reach("registered")
         if row is not None and row.stage == "founding":
             self._reach("handed over", node)
-        if tables.own_cell(state) == NEW:
+        if directory.own_cell(state) == NEW:
             self._reach("founded", node)
         elif row is None and node in self.source and "begun" in self._reached:
             self._reach("ended")
@@ -426,13 +429,13 @@ def _agrees(
     raft = node.raft
     state, members = raft.state, raft.consensus.members()
     ids = {each.id for each in cells[name]}
-    registered = {row.name: {*row.urls} for row in tables.cells(state).active()}
+    registered = {row.name: {*row.urls} for row in directory.cells(state).active()}
     return (
-        tables.own_cell(state) == name
+        directory.own_cell(state) == name
         and splits(state).current is None
         and {*members.ids} == {*members.voters} == ids
         and registered == {cell: {each.url for each in nodes} for cell, nodes in cells.items()}
-        and all(tables.cell_of(state, tenant) == cell for tenant, cell in placed.items())
+        and all(directory.cell_of(state, tenant) == cell for tenant, cell in placed.items())
     )
 
 

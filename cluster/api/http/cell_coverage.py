@@ -13,7 +13,7 @@ from msgspec import to_builtins
 
 from cluster.api.http.minimal_http import JOBS_PATH
 from cluster.api.http.response_warnings import warning_headers
-from cluster.machine.reducers.cells import directory as tables
+from cluster.machine.reducers.cells import directory
 from cluster.machine.reducers.shards.shard_map import shard_map
 from cluster.machine.state import State
 from cluster.services.access.principals import PRINCIPAL
@@ -70,8 +70,8 @@ def check_coverage(endpoint: Endpoint, call: ApiRequest[Any, Any]) -> None:
         if (shards := shard_map(state)) is not None and shards.key == shard_key:
             raise ProblemError(SPANS_SHARDS, fault)
         headers.update(warning_headers(as_warning(fault)))
-    own = tables.own_cell(state)
-    others = [row.name for row in tables.cells(state).active() if row.name != own]
+    own = directory.own_cell(state)
+    others = [row.name for row in directory.cells(state).active() if row.name != own]
     if others and not _is_in_one_queue(state, endpoint, call):
         headers[OWN_CELL_HEADER] = own
         headers[OMITTED_CELLS_HEADER] = ", ".join(others)
@@ -93,7 +93,7 @@ def _is_complete(state: State, endpoint: Endpoint, call: ApiRequest[Any, Any]) -
     if query.get("name") and query.get("unique_key") and endpoint.path == JOBS_PATH:
         return shard_map(state) is not None  # The map has chosen the cell.
     names = (_queue_of(endpoint, call), *_prefixed_names(endpoint, request))
-    return any(tables.owner_of(state, name) for name in names)
+    return any(directory.owner_of(state, name) for name in names)
 
 
 def _prefixed_names(endpoint: Endpoint, request: web.Request) -> list[str]:

@@ -13,7 +13,7 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.reducers.audit import views as access_views
+from cluster.machine.reducers.audit import views as audit_views
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
 from cluster.machine.stored.access.tables import Keys
@@ -60,7 +60,7 @@ class AuditAnswer(Struct):
 
 
 def _entry_view(node: NodeParts, entry: Entry, *, in_chain: bool = True) -> AuditEntryAnswer:
-    definition = access_views.audit_definition(node.raft.state, entry.number)
+    definition = audit_views.audit_definition(node.raft.state, entry.number)
     return AuditEntryAnswer(
         number=entry.number if in_chain else None,
         at=time_field(entry.at_ms),
@@ -205,7 +205,7 @@ def without_prefix(definition: bytes) -> bytes:
 def audit_entries(state: State) -> Iterator[Entry]:
     """Yields the audit log, newest first, and then the older entries that are kept per tenant."""
     yield from list(views.audit(state).rows())[::-1]
-    yield from list(access_views.audit_shares(state).rows())[::-1]
+    yield from list(audit_views.audit_shares(state).rows())[::-1]
 
 
 async def signed_page(node: NodeParts, tenant: str, limit: int, before: int) -> list[Entry]:

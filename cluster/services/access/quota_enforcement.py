@@ -10,7 +10,7 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import QuotaDemand, QuotaRefusal
 from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
-from cluster.machine.reducers.tenants import views as access_views
+from cluster.machine.reducers.tenants import views as tenants_views
 from cluster.machine.stored.tenants.rows import Tenant
 from cluster.services.access.principals import PRINCIPAL, Principal, prefix_for_tenant
 from cluster.services.base.errors import ProblemError
@@ -38,7 +38,7 @@ def count_pending_jobs(node: NodeParts, tenant: str) -> int:
         counts.index = index
         counts.by_tenant = {}
     if tenant not in counts.by_tenant:
-        counts.by_tenant[tenant] = access_views.tenant_pending_count(node.raft.state, tenant)
+        counts.by_tenant[tenant] = tenants_views.tenant_pending_count(node.raft.state, tenant)
     return counts.by_tenant[tenant]
 
 

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.reducers.cells import directory as access_views
+from cluster.machine.reducers.cells import directory
 from cluster.machine.views import Failure, JobFilter
 from cluster.services.access.decryption import decrypted_text
 from cluster.services.access.payload_redaction import may_see_errors
@@ -167,7 +167,7 @@ async def matching_failures(
     """Yields the matching dead letters with ids below `before_id` (0: all), newest first. Raises
     ProblemError if the caller may not see the queue."""
     slicer = slicer or TimeSlicer(node.clock)
-    matches = _filter_predicate(dead_filter, access_views.tenants(node.raft.state))
+    matches = _filter_predicate(dead_filter, directory.tenants(node.raft.state))
     hides_errors = not may_see_errors()
     for batch in views.scan_dead_letters(node.raft.state, _job_filter_of(dead_filter), before_id):
         for failure in batch:
@@ -235,7 +235,7 @@ async def dead_letter_groups(
 ) -> list[DeadLetterGroup]:
     """Returns the groups of the matching dead letters, largest first."""
     groups: dict[str, DeadLetterGroup] = {}
-    tenants = access_views.tenants(node.raft.state)
+    tenants = directory.tenants(node.raft.state)
     async for failure in matching_failures(node, dead_filter, slicer=slicer):
         key, tenant = _group_of(failure, tenants)
         group = groups.get(key)

@@ -17,7 +17,7 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.command_encryption import queues_in
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.reducers.cells import directory as access_views
+from cluster.machine.reducers.cells import directory
 from cluster.machine.reducers.hooks.views import event_rule_table
 from cluster.machine.stored.cells.tables import HOME
 from cluster.machine.stored.hooks.commands import DeleteRule, PutRule
@@ -170,7 +170,7 @@ def require_own_rule(node: NodeParts, name: str, old: Rule | None) -> None:
     ProblemError if the rule belongs to another tenant, or starts jobs in queues that the key may
     not use."""
     principal = PRINCIPAL.get()
-    is_tenants_name = prefix_owner(name) in access_views.tenants(node.raft.state)
+    is_tenants_name = prefix_owner(name) in directory.tenants(node.raft.state)
     if is_tenants_name and not principal.tenant:
         raise ProblemError(
             "forbidden",
@@ -299,7 +299,7 @@ async def _start_for_retained_events(node: NodeParts, name: str) -> None:
     row = event_rule_table(node.raft.state).find(name)
     if row is None:
         return
-    tenants = () if row.tenant else access_views.tenants(node.raft.state)
+    tenants = () if row.tenant else directory.tenants(node.raft.state)
     retained = [
         each
         for each in node.raft.state.tables.events.rows()

@@ -24,7 +24,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.commands import JobGroup
 from cluster.machine.reducers.applications.assigned_contracts import lane_application
-from cluster.machine.reducers.tenants import views as access_views
+from cluster.machine.reducers.tenants import views as tenants_views
 from cluster.machine.stored.jobs.rows import (
     ON_CONFLICT_CACHE,
     ON_CONFLICT_REJECT,
@@ -73,7 +73,7 @@ async def _store_keys(node: NodeParts, group: JobGroup, keys: list[str], suffix:
     is_scoped = is_limited or has_tenant
     own, other = (scope, "") if is_scoped else ("", scope)
     earlier = scope if is_limited else ""
-    has_tenants = access_views.has_tenants(state) or node.data_keys.is_on
+    has_tenants = tenants_views.has_tenants(state) or node.data_keys.is_on
     has_applications = bool(state.tables.applications.by_name)
     has_both_forms = is_scoped or has_tenants or has_applications or state.tables.keys.usage.total
     is_shared = not is_scoped and node.registry.code_fit.is_shared_name(group.spec.name)

@@ -12,7 +12,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.reducers import pagination as pages
-from cluster.machine.reducers.cells import directory as access_views
+from cluster.machine.reducers.cells import directory
 from cluster.machine.stored.limits.commands import SetBreaker
 from cluster.machine.stored.limits.rows import LimitSubject
 from cluster.machine.stored.tasks.commands import DeleteDeclaration
@@ -61,7 +61,7 @@ def _stored_task_name(node: NodeParts, name: str) -> str:
     tenant, task = principal.tenant, name
     if not tenant:
         tenant, _, task = name.partition(".")
-        if not task or tenant not in access_views.tenants(state) or views.has_task(state, name):
+        if not task or tenant not in directory.tenants(state) or views.has_task(state, name):
             return name
     if len(name := qualified_task_name(tenant, task)) > LABEL_CHARACTERS_MAX:
         message = f"with its tenant this name has more than {LABEL_CHARACTERS_MAX} characters"

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT, tenant_of
-from cluster.machine.reducers.cells import directory as access_views
+from cluster.machine.reducers.cells import directory
 from cluster.machine.reducers.templates.versions import templates
 from cluster.machine.stored.templates.rows import Template
 from cluster.services.access.payload_redaction import (
@@ -171,5 +171,5 @@ def _own_rows(node: NodeParts) -> list[Template]:
     templates although it can see them."""
     state, principal = node.raft.state, PRINCIPAL.get()
     rows = templates(state).page(principal.prefix, "", wire.COMPARED_MAX)
-    other_tenants = set[str]() if principal.tenant else access_views.tenants(state) - {NO_TENANT}
+    other_tenants = set[str]() if principal.tenant else directory.tenants(state) - {NO_TENANT}
     return [row for row in rows if tenant_of(row.name) not in other_tenants]

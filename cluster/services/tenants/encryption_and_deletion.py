@@ -13,7 +13,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.commands import PurgeDead
 from cluster.machine.reducers.cells import directory
-from cluster.machine.reducers.tenants import views as access_views
+from cluster.machine.reducers.tenants import views as tenants_views
 from cluster.machine.stored.cells import tables as cells_tables
 from cluster.machine.stored.queues.rows import QueueSet
 from cluster.machine.stored.tenants.commands import DropTenant, SetPayloadKey
@@ -38,7 +38,7 @@ async def put_encryption(
     node: NodeParts, name: str, request: EncryptionRequest
 ) -> EncryptionAnswer:
     enabled = request.enabled
-    row = access_views.payload_keys(node.raft.state).find(name)
+    row = tenants_views.payload_keys(node.raft.state).find(name)
     if not enabled and (row is None or not row.box):
         return EncryptionAnswer(name, enabled=False)
     # One entry creates the tenant and its data key, so encrypted work stays encrypted.
@@ -120,7 +120,7 @@ def _require_tenant(node: NodeParts, name: str) -> None:
     is_placed = (
         directory.cell_of(state, name) != cells_tables.HOME
     )  # A deletion removes the placement last.
-    if not (is_placed or access_views.is_tenant(state, name)):
+    if not (is_placed or tenants_views.is_tenant(state, name)):
         raise ProblemError("unknown_tenant", f"no tenant is named {name}, so nothing was deleted")
 
 
@@ -130,8 +130,8 @@ async def delete_tenant(node: NodeParts, name: str) -> None:
             "conflict", f"{name} stands for everything without a tenant and cannot be deleted"
         )
     _require_tenant(node, name)
-    jobs = access_views.tenant_pending_count(node.raft.state, name)
-    jobs += access_views.tenant_running_count(node.raft.state, name)
+    jobs = tenants_views.tenant_pending_count(node.raft.state, name)
+    jobs += tenants_views.tenant_running_count(node.raft.state, name)
     schedules, flows = (
         await schedule_ids(node, name),
         await count_unfinished_workflows(node, name),
