@@ -19,3 +19,7 @@ __all__ = [
     "NotReadable",
     "Outgoing",
 ]
+
+# A saved error names its class by module, and workers of every release know this module.
+for _error in (AddressNotAllowed, NotAllowed, NotAnswered, NotReadable):
+    _error.__module__ = __name__

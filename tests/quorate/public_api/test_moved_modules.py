@@ -12,6 +12,7 @@ from quorate.application.durable.moved_modules import MOVED_MODULES
 from quorate.application.durable.saved_errors import restore_error
 from quorate.sensors import SensorTimeout
 from quorate.tables import LoadRefused
+from quorate.wire import outgoing
 
 # What `encode_error` of 0.7.0 returns for `SensorTimeout("no file")` in the step "wait".
 SAVED = (
@@ -48,3 +49,10 @@ def test_every_row_leads_to_a_module() -> None:
 
 def test_a_stored_name_cannot_be_imported() -> None:
     assert find_spec("quorate.views") is None
+
+
+def test_the_errors_of_outgoing_requests_are_saved_under_their_public_module() -> None:
+    """A worker of the last release has no `quorate.system`, and may replay such an error."""
+    public = [getattr(outgoing, name) for name in outgoing.__all__]
+    errors = [each for each in public if issubclass(each, Exception)]
+    assert [each.__module__ for each in errors] == ["quorate.wire.outgoing"] * 4
