@@ -16,6 +16,7 @@ from ..clients.resources.workflows import Run, Workflows, WorkflowView
 from ..clients.sync import SyncRun
 from ..clients.values.markers import split_object
 from ..errors import PayloadInvalid, TaskDefinitionError
+from ..wire.parsing.size_limits import STEPS_MAX
 from .arguments.function_signatures import read_signature
 from .arguments.step_notes import InputNote, SourceNote, noted_payload, written_list
 from .computed_limit_keys import options_for_later
@@ -159,6 +160,11 @@ def _add_steps(
         last_ids = [each for end in ends for each in end.step_ids]
         return _End(link, last_ids or after, [end.reference for end in ends])
     job = _with_result(app, link, previous.link, previous.reference) if previous else link
+    if len(steps) == STEPS_MAX:
+        raise PayloadInvalid(
+            f"a chain or group may have at most {STEPS_MAX:,} jobs. For more, declare a workflow "
+            "with a fan-out: @flow.task(each=...) runs one job for each item of a list"
+        )
     steps.append(_workflow_step(app, job, step_id, after))
     return _End(link, [step_id], {"$output": step_id})
 
@@ -201,12 +207,20 @@ def _with_gap(app: Scheduler, job: JobRequest, producer: Link) -> IncompleteJob 
     source = producer if isinstance(producer, Task) else app.tasks.get(name)
     if source is not None and returns_nothing(source):
         return None
+    rest = link.task.signature().rest
+    if first.name == rest:
+        raise TaskDefinitionError(
+            f"the link {link.name}.job(...) has no parameter before *{rest} for the previous "
+            "result. Add one to the task, or pass payload=(...) to do without that result"
+        )
     if not may_fit(_result_type(app, producer), first.annotation):
         return None
     if not moved:
         return link
     if not all(_accepts(link, each) for each in later[:moved]):
         return None
+    if later[0].name == rest:
+        return link
     raise TaskDefinitionError(
         f"the first argument of the link {link.name}.job(...) could be {first.name}, or "
         f"{later[0].name} after the previous result. Pass the arguments by name: the link gets "

@@ -67,9 +67,9 @@ class IncompleteJob:
             return None
         task, args, kwargs = vars(request)[CALL]
         first = task.signature().parameters[:1]
-        if not first or task.signature().rest or is_ended_job(first[0].annotation):
+        if not first or is_ended_job(first[0].annotation):
             return None
-        if first[0].name in kwargs:
+        if first[0].name in kwargs or (first[0].name == task.signature().rest and not args):
             return None
         error = PayloadInvalid(f"the link {task.name} has no link before it")
         link = cls._with_gap(task, first[0].name, args, kwargs, error)

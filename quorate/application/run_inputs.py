@@ -31,6 +31,11 @@ class RunInput:
         self.args = args
         self.keywords = keywords
 
+    @property
+    def is_call(self) -> bool:
+        """Whether code has written the arguments as a call, and not as a payload or an event."""
+        return type(self) is RunInput
+
     def of(self, task: Task[Any]) -> Any:
         """Returns the payload of a root step's task, or UNSET. Raises TypeError."""
         signature = task.signature()

@@ -13,6 +13,7 @@ from .computed_limit_keys import options_for_later
 from .run_inputs import check_field, parameter_names
 from .step_inputs import Place
 from .workflow_steps import BuiltInStep, SubWorkflowStep, TaskStep, WaitStep
+from .workflow_validation import warn_once
 lazy from .run_inputs import RunInput
 lazy from .tasks import Task
 lazy from .workflow_functions import Flow
@@ -108,16 +109,37 @@ class Definition:
         for task in self._roots:
             task.request(self._input.of(task), {})
         for place in places:
-            if place.task is None or (binding := place.binding) is None:
+            if place.task is None:
                 continue
+            if (binding := place.binding) is None:
+                self._require_argument(place, place.task)
+                continue
+            if name := binding.shadowed(place.task, self._fields):
+                self._report_shadowed(place, name, binding.unnamed_source)
             for name in binding.missing(place.task, self._fields):
-                raise PayloadInvalid(
-                    f"step {place.step.id} of {place.flow.name} gets no value for its parameter "
-                    f"{name}. Submit the workflow with {name}=..., or name the parameter after an "
-                    "earlier step"
-                )
+                raise _no_value(place, name)
             for name, value in binding.taken(place.task, self._fields).items():
                 check_field(place.task, name, value)
+
+    def _require_argument(self, place: Place, task: Task[Any]) -> None:
+        """A lone parameter without an annotation would accept the missing payload as None."""
+        signature = task.signature()
+        if not (self._input.is_call and signature.needed) or self._input.of(task) is not UNSET:
+            return
+        if signature.parameters[0].annotation is Any:
+            raise _no_value(place, signature.needed[0])
+
+    def _report_shadowed(self, place: Place, name: str, source: str) -> None:
+        """Refuses a keyword that the step would not get. An input without keywords may only happen
+        to share the name, as in a pipeline whose steps all call their parameter `data`."""
+        problem = (
+            f"the parameter {name} of step {place.step.id} of {place.flow.name} gets the result of "
+            f"step {source}, although the run has an argument {name}. To get the argument, add a "
+            f"parameter {source} before it. To get the result, rename it to {source}"
+        )
+        if self._input.is_call and name in self._input.keywords:
+            raise PayloadInvalid(problem)
+        warn_once(problem)
 
     def steps(self) -> list[Wire]:
         return self._steps(self._flow, places_of(self._flow))
@@ -186,6 +208,13 @@ class Definition:
             return payload, ""
         payload, types = task._payload_and_types(payload)
         return payload if has_dependencies else task.signature().given(payload), types
+
+
+def _no_value(place: Place, name: str) -> PayloadInvalid:
+    return PayloadInvalid(
+        f"step {place.step.id} of {place.flow.name} gets no value for its parameter {name}. Submit "
+        f"the workflow with {name}=..., or name the parameter after an earlier step"
+    )
 
 
 def _is_open_built_in(place: Place) -> bool:

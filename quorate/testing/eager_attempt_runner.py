@@ -281,7 +281,7 @@ class Run:
             )
         if not isinstance(error, BeginAgain):
             return None
-        text = self._task._encode_payload(error.payload)
+        text = self._task._encode_restart(error.payload)
         restart = AgainMove(value=Raw(text))
         if self.shard_fault and (fault := self.shard_fault(restart)):
             return FailedAttempt(SPANS_SHARDS, fault, False, context.log_text())

@@ -18,6 +18,7 @@ from typing import Any
 
 from ...clients.current_job import CURRENT
 from ...errors import NonRetryable
+from .mistakes import mistake
 from .step_threads import REINTERRUPT_SECONDS, StepStopped, run_in_thread
 from .unawaited_calls import UnawaitedCalls
 lazy from ...clients.sync import LoopThread
@@ -92,7 +93,7 @@ def _wrong_call(error: TypeError) -> WrongCall:
     `DurableMethods`."""
     message = f"ctx.{str(error).partition('.')[2]}"
     advice = ': say how long to wait, as in timeout="2d"' if "'timeout'" in message else ""
-    return WrongCall(message + advice)
+    return mistake(WrongCall(message + advice))
 
 
 class ThreadWait:

@@ -2,6 +2,7 @@
 
 from typing import NoReturn
 
+from ...errors import NonRetryable
 from .error_origins import origins_of
 lazy from .step_journal import StepJournal
 
@@ -13,18 +14,21 @@ class Failures:
         self._journal = journal
         self.final_errors: list[BaseException] = []  # Errors that a retry cannot cure.
         self.failed_calls: list[bytes] = []  # The steps and child jobs that have raised them.
+        self.in_doubt: set[bytes] = set()  # Those that may have had their effect, as in a timeout.
 
     def fail_for_good(self, error: BaseException, key: bytes | None = None) -> NoReturn:
         """Raises an error that every later attempt would raise too, and marks it as final. `key`
         is the call that has failed."""
         if key is not None:
-            self.note_failed(key)
+            self.note_failed(key, error)
         self.final_errors.append(error)
         raise error
 
-    def note_failed(self, key: bytes) -> None:
+    def note_failed(self, key: bytes, error: BaseException) -> None:
         """If a retry has repeated a call that had completed, the code now takes another path."""
         self.failed_calls.append(key)
+        if not isinstance(error, NonRetryable):
+            self.in_doubt.add(key)
         if (followers := self._journal.repeated.get(key)) and followers[0] == followers[1]:
             self._journal.unchecked.append((0, self._journal.seen))
 

@@ -18,6 +18,7 @@ from ...wire.durable import StepView, decision_name
 from . import step_names as names
 from .call_fingerprints import Fingerprint
 from .calls_from_sync_functions import waiting_thread
+from .mistakes import mistake
 from .step_names import Name, StepNameError
 from .step_threads import STEP
 from .task_scope import Branch
@@ -77,9 +78,11 @@ class RepeatedNames:
         if function.status.is_refused:
             return name
         if problem := self._obstacle(uses, kind, fingerprint, owner):
-            raise StepNameError(
-                f"two steps are named {names.format_key(key)!r}, {problem}. Add the item or a "
-                'counter to the name, as in ("mail", address)'
+            raise mistake(
+                StepNameError(
+                    f"two steps are named {names.format_key(key)!r}, {problem}. Add the item or a "
+                    'counter to the name, as in ("mail", address)'
+                )
             )
         if self._is_taken(uses.last_key):  # Otherwise the last call was cancelled.
             uses.count += 1
@@ -115,9 +118,12 @@ class RepeatedNames:
             return "but their functions or arguments differ"
         if kind != "sleep" and self._is_parallel(uses, owner):
             return "and may run in parallel"
-        may_have_effect = kind == "call" or uses.last_key in function.journal.key_uses
-        if may_have_effect and uses.last_key in function.failures.failed_calls:
-            return "and the second would repeat a failed effect under a new idempotency key"
+        has_read_key = kind != "call" and uses.last_key in function.journal.key_uses
+        if has_read_key and uses.last_key in function.failures.in_doubt:
+            return (
+                "and the second would get a new idempotency key, although the first may have had "
+                "its effect before it failed"
+            )
         return ""
 
     def _is_parallel(self, uses: Uses, owner: Owner) -> bool:

@@ -31,6 +31,7 @@ from . import step_names as names
 from .attempt_status import POLL_SECONDS
 from .calls_from_sync_functions import STOP_SECONDS
 from .interruptible_thread_call import is_thread_stopped
+from .mistakes import mistake
 from .open_call import WAITS
 from .rate_tokens import OwedToken
 from .refused_results import Producer
@@ -266,7 +267,7 @@ class StepRunner:
             assert isinstance(move.value, Raw)
             restored = saved_errors.restore_error(move.value)
             self._function.failures.final_errors.append(restored)
-            self._function.failures.note_failed(step.key)
+            self._function.failures.note_failed(step.key, restored)
             raise restored.with_traceback(error.__traceback__) from restored.__cause__
         stream_chunks.invalidate_chunks(self._context, step.key)
         step.failed_on = tries.failed_on
@@ -326,10 +327,12 @@ class StepRunner:
         """Returns when this attempt certainly owns the job, and the cluster can save a result."""
         await self.wait_for_capacity(step)
         if self._journal.known >= STEPS_MAX and not self._function.undos.is_running:
-            raise StepRefused(
-                f"Step {names.format_key(step.key)!r} was not started, because a job has at "
-                f"most {STEPS_MAX} steps and waits. Raise BeginAgain to restart the job "
-                "with an empty history."
+            raise mistake(
+                StepRefused(
+                    f"Step {names.format_key(step.key)!r} was not started, because a job has at "
+                    f"most {STEPS_MAX} steps and waits. Raise BeginAgain to restart the job "
+                    "with an empty history."
+                )
             )
         if not self._store.is_held():
             await confirm_ownership(self._store, self._function.send_move)

@@ -9,6 +9,8 @@ receiver decodes by its annotation first. `restored` then changes only the parts
     ["tuple", items]                    a type of ARRAYS
     ["object", items]                   a dict with str keys, in the order of the sorted keys
     ["map", keys, items]                a dict with other keys
+    ["Counter", description]            a Counter, only with `with_classes`
+    ["defaultdict", description, "list"]    likewise, with a factory of FACTORIES
     ["dict", {name: description}]       some fields of an object, which `describe` never writes
     ["class", path, {field: description}, unset fields]     a record, named tuple or enum
     ["named", "Colour", description]    an enum or named tuple that the receiver must annotate
@@ -31,6 +33,7 @@ types in a later step.
 """
 
 import typing
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from copy import copy
 from datetime import date, datetime, time, timedelta
@@ -66,6 +69,7 @@ LEAVES: dict[str, type] = {
     each.__name__: each for each in (Decimal, UUID, bytes, bytearray, *_TIMES, *_PATHS, *_NUMBERS)
 }
 ARRAYS: dict[str, type] = {each.__name__: each for each in (list, tuple, set, frozenset)}
+FACTORIES: dict[str, type] = LEAVES | ARRAYS | {"dict": dict, "str": str}
 _NAMES = {cls: name for name, cls in (LEAVES | ARRAYS).items()} | {type(Path()): "Path"}
 _SHAPELESS = (SCALARS | _NAMES.keys()) - {datetime, *ARRAYS.values()}  # The class tells all.
 
@@ -170,6 +174,10 @@ class _Writer(msgspec.Struct, frozen=True):
             if self.is_message and needs_annotation(value):
                 return ["named", cls.__name__, description]
             return description
+        if self.with_classes and cls is Counter:
+            return ["Counter", self._of_mapping(value)]
+        if self.with_classes and cls is defaultdict and value.default_factory in FACTORIES.values():
+            return ["defaultdict", self._of_mapping(value), value.default_factory.__name__]
         return self._of_mapping(value) if issubclass(cls, Mapping) else None
 
     def _of_array(self, name: str, items: Collection[Any]) -> Description:
@@ -278,11 +286,15 @@ def _without_positions(got: Any, member: Any, entries: list[Any]) -> Any:
     return got
 
 
+def _as_subclass(got: dict[Any, Any], factory: str = "") -> dict[Any, Any]:
+    return defaultdict(FACTORIES[factory], got) if factory else Counter(got)
+
+
 class _Reader(msgspec.Struct, frozen=True):
     with_classes: bool
     is_in_class: bool = False  # The description has named a class around this part.
 
-    def restored(self, description: Description, got: Any, kind: Any) -> Any:
+    def restored(self, description: Description, got: Any, kind: Any) -> Any:  # noqa: PLR0912  (a branch for each form)
         if description is None or got is None or _has_validator(kind):
             return got
         name, *details = description
@@ -294,6 +306,9 @@ class _Reader(msgspec.Struct, frozen=True):
             if is_json:
                 raise PayloadInvalid(f"a {details[0]!s:.80} was sent. Name that class in the type")
             return self.restored(details[1], got, kind)
+        if name in ("Counter", "defaultdict") and self.with_classes:
+            got = self.restored(details[0], got, kind)
+            return _as_subclass(got, *details[1:]) if is_json else got
         if name in ("bytes", "bytearray") and type(got) is str and not is_json:
             raise PayloadInvalid("bytes were sent, which would arrive as base64. Annotate bytes")
         if name in LEAVES:

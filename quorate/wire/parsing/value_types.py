@@ -49,6 +49,15 @@ class _Map(_Part, tag="map"):
     items: Entries
 
 
+class _Counter(_Part, tag="Counter"):
+    mapping: Description | None
+
+
+class _DefaultDict(_Part, tag="defaultdict"):
+    mapping: Description | None
+    factory: Annotated[str, Meta(max_length=64)]
+
+
 class _Named(_Part, tag="dict"):
     fields: dict[str, Description | None]
 
@@ -69,7 +78,7 @@ class _Event(_Part, tag="event"):
 
 
 _PARTS = (
-    *(_Zone, _Object, _Map, _Named, _Record, _NeedsAnnotation, _Event),
+    *(_Zone, _Object, _Map, _Counter, _DefaultDict, _Named, _Record, _NeedsAnnotation, _Event),
     *(msgspec.defstruct(name, [], bases=(_Part,), tag=name) for name in LEAVES),
     *(
         msgspec.defstruct(name, [], bases=(_Array,), tag=name)

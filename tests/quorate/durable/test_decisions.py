@@ -243,7 +243,7 @@ async def test_a_duration_that_is_computed_from_the_clock_survives_a_replay(wait
 @pytest.mark.parametrize(
     ("arguments", "cure"),
     [
-        ({"duration": -1}, "not negative"),
+        ({"duration": float("inf")}, "not negative"),
         ({"until": datetime(2030, 1, 1)}, "no time zone"),
         ({"until": "tomorrow"}, "either a duration"),
         ({"duration": 1, "until": datetime(2030, 1, 1, tzinfo=UTC)}, "either a duration"),

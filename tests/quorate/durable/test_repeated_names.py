@@ -16,7 +16,7 @@ from uuid import UUID
 import pytest
 from first_drafts import FORMS, PLACES, outcome, running
 
-from quorate import Context, JobFailed, NonRetryable, Scheduler, SyncContext, current
+from quorate import Context, NonRetryable, Scheduler, SyncContext, current
 from quorate.application.durable.step_names import StepNameError
 from quorate.testing import run_task, survives_interruptions
 from tests.quorate.durable.shop_releases import open_shop
@@ -433,13 +433,15 @@ async def test_mocks_and_answers_apply_to_repeats() -> None:
 
 
 @PLACES
-@pytest.mark.parametrize("failure", ["no key", "key", "call"])
-async def test_a_failed_effect_is_not_repeated_under_a_new_key(place: str, failure: str) -> None:
+@pytest.mark.parametrize("failure", ["no key", "key", "call", "declined"])
+async def test_a_failed_call_repeats_unless_its_effect_is_in_doubt(
+    place: str, failure: str
+) -> None:
     tries: list[Any] = []
 
     async def charge() -> None:
-        tries.append(failure == "key" and current().step_key)
-        raise TimeoutError
+        tries.append(failure in ("key", "declined") and current().step_key)
+        raise NonRetryable("declined") if failure == "declined" else TimeoutError
 
     def declare(app: Scheduler) -> None:
         charging = app.task(max_retries=0)(charge)
@@ -447,13 +449,14 @@ async def test_a_failed_effect_is_not_repeated_under_a_new_key(place: str, failu
         @app.task(name="order", max_retries=0)
         async def order(ctx: Context) -> str:
             for _ in range(2):
-                with suppress(TimeoutError, JobFailed):
+                with suppress(Exception):
                     await (ctx.call("a", charging) if failure == "call" else ctx.run("a", charge))
+                await ctx.sleep("day", 15)
             return "gave up"
 
     async with running(place, declare) as app:
         result = await outcome(app, await app.submit("order"))
-    assert (result, len(tries)) == (("gave up", 2) if failure == "no key" else ("StepNameError", 1))
+    assert (result, len(tries)) == (("StepNameError", 1) if failure == "key" else ("gave up", 2))
 
 
 class Size(IntEnum):

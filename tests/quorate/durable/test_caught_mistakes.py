@@ -1,0 +1,126 @@
+"""A handler cannot hide a wrong use of `ctx`, and ordinary values are no mistakes."""
+
+import asyncio
+from collections import Counter, defaultdict
+from contextlib import suppress
+from datetime import timedelta
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from first_drafts import PLACES, outcome, running
+
+from quorate import BeginAgain, Context, SyncContext
+
+pytestmark = pytest.mark.slow
+
+
+async def ended(place: str, function: Any, **options: Any) -> Any:
+    async with running(place, lambda app: app.task(name="order", **options)(function)) as app:
+        return await outcome(app, await app.submit("order"))
+
+
+async def wait_in_step(ctx: Context) -> None:
+    await ctx.sleep("inner", 1)
+
+
+MISTAKES: dict[str, tuple[Any, str]] = {
+    "repeated name": (lambda ctx: ctx.run("first", str, 2), "StepNameError"),
+    "invalid name": (lambda ctx: ctx.run(("mail", None), str), "StepNameError"),
+    "wait in a step": (lambda ctx: ctx.run("outer", wait_in_step, ctx), "StepNameError"),
+    "no function": (lambda ctx: ctx.run("mail", None), "NonRetryable"),
+    "no task": (lambda ctx: ctx.call("mail", str), "NonRetryable"),
+    "no timeout": (lambda ctx: ctx.receive("reply"), "WrongCall"),
+    "endless timeout": (lambda ctx: ctx.event("paid", timeout=None), "StepRefused"),
+    "invalid duration": (lambda ctx: ctx.sleep("rest", "soon"), "ValueError"),
+    "invalid undo": (lambda ctx: ctx.with_options(undo=lambda: 1), "WrongCall"),
+}
+
+
+@PLACES
+@pytest.mark.parametrize("continues", [False, True])
+@pytest.mark.parametrize("kind", MISTAKES)
+async def test_a_caught_mistake_fails_the_job(place: str, kind: str, continues: bool) -> None:
+    call, error_type = MISTAKES[kind]
+    done: list[str] = []
+
+    async def order(ctx: Context) -> None:
+        await ctx.run("first", str, 1)
+        with suppress(Exception):
+            await call(ctx)
+        if continues:
+            await ctx.run("later", done.append, "later")
+
+    assert (await ended(place, order, max_retries=0), done) == (error_type, [])
+
+
+@PLACES
+async def test_gather_and_plain_functions_do_not_hide_a_mistake(place: str) -> None:
+    async def gathering(ctx: Context) -> None:
+        await asyncio.gather(*(ctx.run("mail", str, to) for to in "abc"), return_exceptions=True)
+
+    def looping(ctx: SyncContext) -> None:
+        for to in "abc":
+            with suppress(ValueError):
+                ctx.run("mail", str, to)
+        ctx.run("report", str)
+
+    def without_steps(ctx: SyncContext) -> None:
+        with suppress(Exception):
+            ctx.with_options(progress_timeout=0).run("mail", str)
+
+    assert await ended(place, gathering) == "StepNameError"
+    assert await ended(place, looping) == "StepNameError"
+    assert await ended(place, without_steps) == "WrongCall"
+
+
+async def test_a_caught_name_error_starts_no_undo() -> None:
+    undone: list[str] = []
+
+    async def order(ctx: Context) -> None:
+        await ctx.with_options(undo=undone.append).run("charge", str, 1)
+        try:
+            await ctx.run("charge", str, 2)
+        except Exception:
+            await ctx.run("cancel", undone.append, "handler")
+
+    assert (await ended("node", order), undone) == ("stopped", [])
+
+
+@PLACES
+async def test_a_duration_that_has_passed_ends_at_once(place: str) -> None:
+    async def order(ctx: Context) -> list[Any]:
+        left = timedelta(seconds=-5)
+        await ctx.sleep("rest", left)
+        return [await ctx.receive("bid", timeout=left), await ctx.event("paid", timeout=left)]
+
+    assert await ended(place, order) == [None, None]
+
+
+@PLACES
+@pytest.mark.parametrize("cursor", ["p2", None, {"page": 2}])
+async def test_begin_again_takes_a_keyword(place: str, cursor: Any) -> None:
+    async def order(ctx: Context, cursor_="start"):  # type: ignore[no-untyped-def]
+        if cursor_ == "start":
+            raise BeginAgain({"cursor_": cursor})
+        return [cursor_]
+
+    assert await ended(place, order) == [cursor]
+
+
+@PLACES
+async def test_a_step_keeps_a_counter_and_a_defaultdict(place: str) -> None:
+    def count() -> Any:
+        return [Counter([1, 1, 2]), defaultdict(list, a=[Decimal(1)]), defaultdict(int)]
+
+    def annotated() -> Counter[int]:
+        return Counter([3])
+
+    async def order(ctx: Context) -> bool:
+        counts, groups, totals = await ctx.run("count", count)
+        other = await ctx.run("annotated", annotated)
+        await ctx.sleep("rest", 15)
+        found = [counts.most_common(1), groups["a"], groups["b"], totals["c"], other[3], other[4]]
+        return found == [[(1, 2)], [Decimal(1)], [], 0, 1, 0]
+
+    assert await ended(place, order) is True
