@@ -1,6 +1,6 @@
 """A job resumes from the checkpoint that it has saved, or is told that it cannot."""
 
-from collections import Counter
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -118,7 +118,7 @@ def save_result(ctx: Context, value: Any) -> None:
     ("value", "problem"),
     [
         ({IPv4Address(7): True}, "has IPv4Address keys, which arrive as str. Use str keys"),
-        ({"seen": Counter("a")}, r"at `\$.seen` is sent as Counter .* dict\(value.items\(\)\)"),
+        ({"a": OrderedDict(b=1)}, r"at `\$.a` is sent as OrderedDict .* dict\(value.items\(\)\)"),
         ((date(2027, 1, 5), IPv4Address(7)), r"at `\$\[1\]` is sent as IPv4Address"),
     ],
 )
