@@ -201,6 +201,13 @@ class Run:
     def moves(self) -> list[AnyMove]:
         return self._store.moves
 
+    @property
+    def is_function_on_this_loop(self) -> bool:
+        context = self._context
+        if context is None or not context.has_steps:
+            return False
+        return context.function().scope.loop is asyncio.get_running_loop()
+
     def _starts_undos_above(self) -> bool:
         """Returns whether the job's failure would undo the work of a caller or a workflow."""
         fit = self.assignment.fit
@@ -208,7 +215,12 @@ class Run:
 
     def _starts_undos(self) -> bool:
         assert self._context is not None
-        return self._context.function().undos.are_pending or self._starts_undos_above()
+        if not self._context.has_steps:
+            return self._starts_undos_above()
+        undos = self._context.function().undos
+        if undos.is_running or self._context.is_cleaning_up:
+            return False
+        return undos.are_pending or self._starts_undos_above()
 
     async def attempt(self, payload: bytes, variables: Variables, loop: EagerLoop) -> EagerOutcome:
         """Runs one attempt. `payload` is the job's payload with its secrets filled in, and

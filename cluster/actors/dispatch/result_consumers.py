@@ -7,6 +7,7 @@ from enum import IntFlag
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_19
+from cluster.machine.reducers.workflows.which_failures_are_handled import fails_regardless_of
 from cluster.machine.state import State
 from cluster.machine.stored.durable.tables.child_calls import CALLS
 from cluster.machine.stored.jobs.rows import JobWatcher
@@ -62,8 +63,13 @@ class ResultConsumers:
     def _use(self, state: State, watcher: JobWatcher, job_id: int) -> ResultUse:
         if watcher.kind == WORKFLOWS:
             flow = state.tables.workflows.by_id.get(watcher.id)
-            uses = {} if flow is None else self._uses_of_steps(flow, state.level)
-            return uses.get(watcher.place, ResultUse.NOTHING)
+            if flow is None:
+                return ResultUse.NOTHING
+            use = self._uses_of_steps(flow, state.level).get(watcher.place, ResultUse.NOTHING)
+            is_teardown = use and flow.plans[watcher.place].teardown_of is not None
+            if is_teardown and fails_regardless_of(state, flow, watcher.place):
+                return use & ~ResultUse.STARTS_UNDOS  # The undos are due already.
+            return use
         if watcher.kind == CALLS:
             called = state.tables.callers.get(watcher.id).calls[job_id]
             return _feeding(called.takes_types)

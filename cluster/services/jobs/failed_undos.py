@@ -8,7 +8,9 @@ from collections.abc import Iterator
 from itertools import batched
 from typing import NamedTuple
 
-from cluster.machine.reducers.journals.steps_kept_on_retry import has_unfinished_undo
+from cluster.machine import views
+from cluster.machine.reducers.attempts.failed_attempts import was_cut_short
+from cluster.machine.reducers.journals.steps_kept_on_retry import has_unfinished_undo, may_owe_undos
 from cluster.machine.state import State
 from cluster.machine.stored.durable.tables.loose_ends import UNDOING, LooseEnd
 
@@ -83,8 +85,17 @@ def _of_function(state: State, job_id: int) -> Iterator[FailedUndo]:
     row = state.tables.functions.find(job_id)
     if row is None or job_id not in dead:
         return
-    if has_unfinished_undo(row):
+    if has_unfinished_undo(row) or (may_owe_undos(row) and _has_ended_abruptly(state, job_id)):
         yield FailedUndo(job_id, job_id)
     if row.repair is not None:
         undo_ids = (each.job_id for each in row.repair.call_undos)
         yield from (FailedUndo(each, job_id) for each in undo_ids if each in dead)
+
+
+def _has_ended_abruptly(state: State, job_id: int) -> bool:
+    """An undo that hangs, crashes or is never reached leaves no record of a failure."""
+    view = views.job(state, job_id)
+    if view is None or not view.attempts:
+        return False
+    last = view.attempts[-1]
+    return last.outcome == "lost" or was_cut_short(last.outcome, last.error_type)

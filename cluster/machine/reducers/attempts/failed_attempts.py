@@ -53,6 +53,7 @@ from cluster.machine.reducers.workflows.late_waits import impose_missed_deadline
 from cluster.machine.state import State
 from cluster.machine.stored.durable.rows import (
     COMPLETED,
+    ENDED,
     ENDING_MARK,
     LASTING_MARK,
     RANDOM_MARK,
@@ -66,7 +67,7 @@ from cluster.machine.stored.limits.rows import LimitSubject
 from cluster.machine.stored.time.replicated_timers import EXPIRE
 from cluster.machine.tables import Job
 from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
-from quorate.wire.durable import REPLAY_DIVERGED
+from quorate.wire.durable import REPLAY_DIVERGED, UNDOS_ONLY_AFTER
 from quorate.wire.frames import ONCE_LABEL
 
 ATTEMPTS_KEPT_MAX = 50
@@ -162,6 +163,8 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     is_excused = failure.outcome == "lost" and (
         made_progress(state, job) or (not failure.error_type and state.level >= LEVEL_7)
     )
+    is_retried_error = failure.outcome == "failed" and bool(failure.retry_at_ms)
+    has_new_retries = is_retried_error and has_recovered(state, job)
     extra = record_attempt(
         state, job, failure.outcome, failure.error_type, failure.error_message, failure.log
     )
@@ -207,7 +210,7 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     if failure.outcome == "timeout" and failure.retry_at_ms and _has_saved_step(state, job):
         _requeue(state, job, state.now_ms, effects)
         return
-    job.failures += 1
+    job.failures = 1 if has_new_retries else job.failures + 1
     retry_at_ms = failure.retry_at_ms and max(failure.retry_at_ms, state.now_ms)
     if not retry_at_ms or 0 < extra.deadline_ms <= retry_at_ms:
         if _clean_up_in_next_attempt(state, job, failure):
@@ -228,22 +231,45 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     _requeue(state, job, retry_at_ms, effects)
 
 
+def has_recovered(state: State, job: Job) -> bool:
+    """Return whether a durable function has completed a step or call since its last exception. Its
+    next exception is then a new incident, which gets all of the job's retries."""
+    table = state.tables.functions
+    if not job.failures or state.level < LEVEL_19 or job.id not in table.declarations.by_job:
+        return False
+    attempts = job.extra.attempts if job.extra is not None else None
+    errors = (
+        each.ended_ms
+        for each in attempts or ()
+        if each.outcome == "failed" and each.error_type != REPLAY_DIVERGED
+    )
+    records = reversed(table.by_job[job.id].records)
+    latest = next((each for each in records if each.has_effect or each.kind == ENDED), None)
+    return latest is not None and latest.at_ms > max(errors, default=latest.at_ms)
+
+
+def was_cut_short(outcome: str, error_type: str) -> bool:
+    """Return whether a worker may have had to end such an attempt before its clean-up."""
+    return outcome == "timeout" or error_type == "ProcessCrashed"
+
+
 def _clean_up_in_next_attempt(state: State, job: Job, failure: JobFailure) -> bool:
     """Handle a last attempt that may have been lost, killed or abandoned before its clean-up. If
-    one more attempt must run it, cancel the function and return True. An attempt that began after
-    the cancellation gets no such successor, because the replay itself may crash or hang."""
+    one more attempt must run it, cancel the function and return True. The replay itself may crash
+    or hang, so one further attempt only runs the undos; see `UNDOS_ONLY_AFTER`."""
     if failure.outcome == "lost":
         return (
             not failure.retry_at_ms
             and not _has_only_values_without_retries(state, job)
             and clean_up_before(state, job, failure.error_type, failure.error_message)
         )
-    is_cut_short = failure.outcome == "timeout" or failure.error_type == "ProcessCrashed"
+    is_cut_short = was_cut_short(failure.outcome, failure.error_type)
     row = state.tables.functions.find(job.id) if is_cut_short else None
     if state.level < LEVEL_19 or row is None or not may_owe_undos(row):
         return False
     if (cancellation := row.cancellation()) is not None:
-        return cancellation.attempt == job.attempt
+        has_attempt_left = job.failures <= job.spec_row.spec.max_retries + UNDOS_ONLY_AFTER
+        return has_attempt_left or cancellation.attempt == job.attempt
     return clean_up_before(state, job, failure.error_type, failure.error_message)
 
 

@@ -86,6 +86,30 @@ def unhandled_failures(state: State, flow: Workflow, sub_workflow: int = NO_STEP
     ]
 
 
+def fails_regardless_of(state: State, flow: Workflow, step_index: int) -> bool:
+    """Return whether the workflow, or a nested workflow around this running step, ends without
+    success whatever the step does."""
+    if flow.cancelled is not None or flow.plans[step_index].on_workflow_failure:
+        return True
+    waiting = (
+        plan for plan, step in zip(flow.plans, flow.steps, strict=True) if step.state == WAITING
+    )
+    if any(map(_may_be_fallback, waiting)):
+        return False
+    owners = state.tables.workflows.graphs[flow.id].owners
+    while step_index != NO_STEP:
+        step_index = owners[step_index]
+        if unhandled_failures(state, flow, step_index):
+            return True
+    return False
+
+
+def _may_be_fallback(plan: StepPlan) -> bool:
+    if plan.teardown_of is not None or plan.handles_failure is False:
+        return False
+    return bool(plan.handles_failure) or any(edge.on == "failure" for edge in plan.after)
+
+
 def failure_of(state: State, flow: Workflow, step_index: int) -> tuple[int, str]:
     """Return the state and the reason that a failed step passes on to its workflow."""
     step = with_late_steps_failed(state, flow).steps[step_index]

@@ -1,0 +1,177 @@
+"""A bug refunds nobody who awaits its job, and delays no undo that is due already."""
+
+import asyncio
+from typing import Any
+
+import pytest
+from first_drafts import PLACES, outcome, running
+
+from quorate import Context, NonRetryable, Scheduler
+
+pytestmark = pytest.mark.slow
+
+
+async def typo(ctx: Context) -> None:
+    await ctx.run("label", asyncio.sleep, 3)
+    raise KeyError("typo")
+
+
+def shop(how: str, refunds: list[Any], *, has_undo: bool = True) -> Any:
+    def declare(app: Scheduler) -> None:
+        ship = app.task(name="ship", max_retries=0)(typo)
+        flow = app.workflow("shipping")
+        flow.add(ship)
+
+        async def submit_and_wait() -> None:
+            await (await ship.submit(key="parcel")).result()
+
+        async def request() -> None:
+            await app.messages.request(ship.job(key="parcel"), 1)
+
+        @app.task()
+        async def relay() -> None:
+            await submit_and_wait()
+
+        @app.task(name="order", max_retries=0)
+        async def order(ctx: Context) -> None:
+            await ctx.with_options(undo=refunds.append if has_undo else None).run("charge", int)
+            if how == "workflow":
+                await ctx.run("shipped", (await ctx.submit("ship", flow)).result)
+            elif how == "step":
+                await ctx.run("ship", submit_and_wait)
+            elif how == "request":
+                await ctx.run("ship", request)
+            else:
+                job = await ctx.submit("ship", relay if how == "relay" else ship)
+                if how in ("later", "never"):
+                    await ctx.sleep("pause", 20)
+                if how != "never":
+                    await job.result()
+
+    return declare
+
+
+@pytest.mark.parametrize("how", ["workflow", "job", "later", "step", "request", "relay"])
+async def test_a_bug_in_submitted_work_refunds_nobody(how: str) -> None:
+    refunds: list[Any] = []
+    async with running("node", shop(how, refunds)) as app:
+        assert (await outcome(app, await app.submit("order")), refunds) == ("stopped", [])
+
+
+@pytest.mark.parametrize("how", ["workflow", "job", "step"])
+async def test_the_kit_refunds_nobody_either(how: str) -> None:
+    refunds: list[Any] = []
+    async with running("kit", shop(how, refunds)) as app:
+        assert (await outcome(app, await app.submit("order")), refunds) == ("stopped", [])
+
+
+@pytest.mark.parametrize("how", ["step", "request"])
+async def test_a_bug_in_the_job_of_another_submitter_refunds_nobody(how: str) -> None:
+    refunds: list[Any] = []
+    async with running("node", shop(how, refunds)) as app:
+        await app.tasks["ship"].submit(key="parcel")
+        assert (await outcome(app, await app.submit("order")), refunds) == ("stopped", [])
+
+
+@PLACES
+@pytest.mark.parametrize("how", ["workflow", "job"])
+async def test_submitted_work_fails_if_its_submitter_has_no_undo(place: str, how: str) -> None:
+    async with running(place, shop(how, [], has_undo=False)) as app:
+        assert await outcome(app, await app.submit("order")) in ("JobFailed", "WorkflowFailed")
+
+
+async def test_submitted_work_fails_once_its_submitter_has_ended() -> None:
+    async with running("node", shop("never", [])) as app:
+        assert await outcome(app, await app.submit("order")) is None
+        await asyncio.sleep(700)
+        (failed,) = (await app.client.jobs.list(status="failed")).items
+    assert failed.error_type == "KeyError"
+
+
+@PLACES
+@pytest.mark.parametrize(
+    ("last", "has_failed"), [("handler", True), ("teardown", True), ("teardown", False)]
+)
+async def test_a_bug_after_a_failure_delays_no_undo(
+    place: str, last: str, has_failed: bool
+) -> None:
+    refunds: list[Any] = []
+    flows: list[Any] = []
+
+    def declare(app: Scheduler) -> None:
+        flow = app.workflow("checkout")
+        flows.append(flow)
+
+        @flow.task()
+        async def charge() -> None: ...
+
+        @charge.undo
+        async def refund(job: Any) -> None:
+            refunds.append("refund")
+
+        @flow.task(after=charge)
+        async def ship() -> None:
+            if has_failed:
+                raise NonRetryable("out of stock")
+
+        if last == "handler":
+            flow.on_failure(typo)
+        else:
+            flow.task(after=ship, teardown_of=charge)(typo)
+
+    async with running(place, declare):
+        await flows[0].submit()
+        if place == "node":
+            await asyncio.sleep(60)
+    assert refunds == ["refund"] * has_failed
+
+
+async def test_a_bug_in_a_call_of_the_clean_up_delays_no_undo() -> None:
+    refunds: list[Any] = []
+
+    def declare(app: Scheduler) -> None:
+        notify = app.task(name="notify", max_retries=0)(typo)
+
+        @app.task(name="order")
+        async def order(ctx: Context) -> None:
+            await ctx.with_options(undo=refunds.append).run("charge", int)
+            try:
+                await ctx.sleep("cooling off", "1d")
+            finally:
+                await ctx.call("notify", notify)
+
+    async with running("node", declare) as app:
+        job = await app.submit("order")
+        await asyncio.sleep(5)
+        await job.cancel()
+        await asyncio.sleep(30)
+    assert refunds == [0]
+
+
+@PLACES
+@pytest.mark.parametrize("max_retries", [1, 3])
+@pytest.mark.parametrize("progress", ["step", "call"])
+async def test_errors_with_progress_between_them_do_not_add_up(
+    place: str, max_retries: int, progress: str
+) -> None:
+    errors: list[int] = []
+
+    def declare(app: Scheduler) -> None:
+        @app.task()
+        async def bill() -> None: ...
+
+        @app.task(name="subscription", max_retries=max_retries)
+        async def subscription(ctx: Context) -> None:
+            for month in range(6):
+                if progress == "step":
+                    await ctx.run(("bill", month), int)
+                else:
+                    await ctx.call(("bill", month), bill)
+                if month == 5 or errors.count(month) < max_retries:  # The last error is lasting.
+                    errors.append(month)
+                    raise ConnectionError
+                await ctx.sleep(("month", month), 1)
+
+    async with running(place, declare) as app:
+        job = await (await app.submit("subscription")).wait()
+    assert (job.error_type, errors.count(5)) == ("ConnectionError", max_retries + 1)
