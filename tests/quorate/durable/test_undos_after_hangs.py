@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from first_drafts import running
 
-from quorate import Context, Scheduler
+from quorate import Context, Retry, Scheduler, SyncContext
 
 pytestmark = pytest.mark.slow
 
@@ -82,3 +82,25 @@ async def test_the_progress_timeout_of_an_undo(
         await job.wait(900)
         is_reported = "undo_failed" in await problem_kinds(app)
     assert (deleted, is_reported) == ([7] * is_undone, not is_undone)
+
+
+async def test_a_plain_function_can_run_only_its_undos(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thread cannot hang in virtual time, so one failure stands for the hung attempts."""
+    monkeypatch.setattr("quorate.application.durable.step_undo.UNDOS_ONLY_AFTER", -2)
+    effects: list[Any] = []
+
+    def order(ctx: SyncContext) -> None:
+        ctx.with_options(undo=effects.append).run("charge", str, "refund")
+        ctx.run("mail", int)
+        effects.append("the code that hangs")
+        raise ConnectionError
+
+    retry = Retry(base_seconds=100, jitter=False)
+    async with running(
+        "node", lambda app: app.task(name="order", on_error="fail", retry=retry)(order)
+    ) as app:
+        job = await app.submit("order")
+        await asyncio.sleep(5)
+        await job.cancel()
+        assert (await job.wait(60)).status == "cancelled"
+    assert effects == ["the code that hangs", "refund"]

@@ -31,9 +31,12 @@ def order(ctx: SyncContext) -> None:
     ctx.with_options(undo=lambda _: note("refund")).run("charge", note, "charge")
     if {is_thread} and ctx.attempt <= 2:  # The first timeout is excused by the saved step.
         time.sleep(15)
+    if {is_outside_steps}:
+        ship()
     ctx.run("ship", ship)
 """
 HANG = "time.sleep(60)"
+OUTSIDE_STEPS = "  # outside steps"
 
 
 @pytest.mark.parametrize(
@@ -45,6 +48,8 @@ HANG = "time.sleep(60)"
         (HANG, {"timeout": 3}, "cancelled"),
         ("", {"kind": "thread", "timeout": 1}, "timeout"),
         ("os._exit(3)", {}, "ProcessCrashed"),
+        (HANG + OUTSIDE_STEPS, {"timeout": 2}, "timeout"),
+        ("os._exit(3)" + OUTSIDE_STEPS, {}, "ProcessCrashed"),
         ("os.kill(os.getpid(), signal.SIGKILL)", {}, "ProcessCrashed"),
     ],
 )
@@ -63,7 +68,12 @@ async def test_the_charge_is_refunded(
     monkeypatch.setattr("quorate.worker.runner.HUNG_SECONDS", 3)
     async with local_node() as url, asyncio.timeout(120):
         source = SHOP.format(
-            url=url, ledger=str(ledger), fault=fault, options=options, is_thread=is_thread
+            url=url,
+            ledger=str(ledger),
+            fault=fault,
+            options=options,
+            is_thread=is_thread,
+            is_outside_steps=fault.endswith(OUTSIDE_STEPS),
         )
         (tmp_path / "killed_shop.py").write_text(source)
         importlib.invalidate_caches()

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from first_drafts import PLACES, outcome, running
 
-from quorate import Context, NonRetryable, Scheduler
+from quorate import Context, EndedJob, NonRetryable, Scheduler
 
 pytestmark = pytest.mark.slow
 
@@ -175,3 +175,22 @@ async def test_errors_with_progress_between_them_do_not_add_up(
     async with running(place, declare) as app:
         job = await (await app.submit("subscription")).wait()
     assert (job.error_type, errors.count(5)) == ("ConnectionError", max_retries + 1)
+
+
+async def test_a_handler_learns_that_the_timeout_has_ended_a_wait() -> None:
+    error_types: list[str | None] = []
+    flows: list[Any] = []
+
+    def declare(app: Scheduler) -> None:
+        flow = app.workflow("checkout")
+        flows.append(flow)
+        flow.wait("cooling-off", "2h")
+
+        @flow.on_failure
+        async def tell(failures: dict[str, EndedJob]) -> None:
+            error_types.extend(each.error_type for each in failures.values())
+
+    async with running("node", declare):
+        await flows[0].submit(timeout=5)
+        await asyncio.sleep(10)
+    assert error_types == ["deadline"]

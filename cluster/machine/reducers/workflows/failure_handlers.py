@@ -16,6 +16,7 @@ from cluster.machine.reducers.jobs.ending.outcome_json_for_dependents import (
     split_outcome,
 )
 from cluster.machine.reducers.workflows.which_failures_are_handled import (
+    TIMEOUT_REASON,
     unhandled_failures,
     with_late_steps_failed,
 )
@@ -64,7 +65,7 @@ def _outcome(flow: Workflow, step_index: int) -> Raw:
                 name=name,
                 status=status,
                 attempt=0,
-                error_type=None,
+                error_type="deadline" if step.reason == TIMEOUT_REASON else None,
                 error_message=step.reason,
                 output=Raw(b"null"),
             )
