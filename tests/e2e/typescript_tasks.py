@@ -8,7 +8,10 @@ import asyncio
 import os
 import uuid
 from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
 from pathlib import Path
+from typing import Any
 
 from quorate import Context, Scheduler
 
@@ -28,6 +31,11 @@ class Gone:
 @app.task(name="row")
 async def row(number: int) -> Row | Gone:
     return Row(number)
+
+
+@app.task(name="invoice")
+async def invoice() -> dict[str, Any]:
+    return {"day": date(2027, 1, 1), "total": Decimal("1.50")}
 
 
 @app.task(name="greet")

@@ -3409,6 +3409,8 @@ export interface components {
          *
          *     With `detached`, the wait ends at once, with the job's `id` and the `status` "submitted". The
          *     job is then independent of the caller, and has none of `undo`, `must_finish` and `stream`.
+         *
+         *     With `reads_json`, the caller expects plain JSON, so a Python task may return a date as text.
          */
         CallRequest: {
             job: components["schemas"]["JobRequest"];
@@ -3422,6 +3424,8 @@ export interface components {
             stream?: boolean;
             /** @default false */
             detached?: boolean;
+            /** @default false */
+            reads_json?: boolean;
         };
         /**
          * JobRequest

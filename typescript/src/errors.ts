@@ -62,10 +62,17 @@ export class StoredValue extends NonRetryable {}
 export class RetryLater extends QuorateError {
   readonly seconds: number;
 
-  constructor(delay: Duration, message = "The task has asked to run again later.") {
+  /** `delay` may also be the value of a `Retry-After` header: a text with seconds, or an HTTP date. */
+  constructor(delay: Duration | (string & {}), message = "The task has asked to run again later.") {
     super(message);
-    this.seconds = Math.min(toSeconds(delay), 86_400);
+    this.seconds = Math.min(toSeconds(fromRetryAfter(delay)), 86_400);
   }
+}
+
+function fromRetryAfter(delay: Duration | (string & {})): Duration {
+  if (typeof delay === "number") return delay;
+  if (/^[\d.]+$/.test(delay)) return Number(delay) * 1000;
+  return String(delay).endsWith(" GMT") ? Date.parse(delay) - Date.now() : (delay as Duration);
 }
 
 /** The code of a durable function does not match its saved steps. The job waits for a fix. */

@@ -3,7 +3,7 @@ import { currentAttempt } from "./durable/promise-hooks.ts";
 import { NonRetryable, ReplayDiverged } from "./errors.ts";
 import type { JobOutcome } from "./refusals.ts";
 import type { AnyTasks, Arguments, PayloadOf, ResultOf, Task } from "./task.ts";
-import { Clock, copy, type Given, MemoryJob } from "./testing/memory-job.ts";
+import { Clock, copy, type Given, keyFor, MemoryJob } from "./testing/memory-job.ts";
 import type { Assignment, Schemas } from "./wire.ts";
 import { Attempt, type Host } from "./worker/attempt.ts";
 import { Slots } from "./worker/slots.ts";
@@ -50,6 +50,7 @@ async function runJob(task: Task, request: Schemas["JobRequest"], options: TestO
   const { steps = {}, tasks } = options;
   const { payload, max_retries = DEFAULT_RETRIES } = request;
   const link = new MemoryJob(options, (call) => runCall(call, clock, tasks), clock);
+  const unusedSteps = new Set(Object.keys(steps));
   let error: unknown;
   const host: Host = {
     link,
@@ -59,7 +60,12 @@ async function runJob(task: Task, request: Schemas["JobRequest"], options: TestO
     isStopping: false,
     isCrowded: true,
     isInContact: true,
-    standIn: (step) => (Object.hasOwn(steps, step) ? () => steps[step] : undefined),
+    standIn: (step) => {
+      const key = keyFor(step, steps);
+      if (key === undefined) return undefined;
+      unusedSteps.delete(key);
+      return () => steps[key];
+    },
     now: () => clock.now(),
     onFailure: (_job, _failure, thrown) => (error = thrown),
   };
@@ -86,7 +92,14 @@ async function runJob(task: Task, request: Schemas["JobRequest"], options: TestO
     await new Attempt(job, task, host).run();
     const { verb, body = {} } = link.end ?? {};
     link.end = undefined;
-    if (verb === "complete") return { status: "completed", output: body.output ?? null };
+    if (verb === "complete") {
+      for (const key of unusedSteps)
+        process.emitWarning(
+          `The task ${task.name} has run no step "${key}", although the test gives its result.`,
+          "QuorateWarning",
+        );
+      return { status: "completed", output: body.output ?? null };
+    }
     if (error instanceof ReplayDiverged) throw error;
     if (verb !== "fail" || body.postpones) continue;
     if (body.retryable === false || ++failures > max_retries) {

@@ -1,5 +1,6 @@
 /** What an attempt keeps out of the cluster: its secrets, and the work of a handler that it has abandoned. */
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { Client, type Context, NonRetryable, PayloadInvalid, secret, task } from "../src/index.ts";
@@ -13,7 +14,7 @@ import cases from "./secret-cases.json" with { type: "json" };
 const KEY = "sk_live_ABCdef123/+x";
 
 /** Starts an attempt with a timeout of 2 seconds, whose payload is the secret KEY. */
-function start(handler: (key: string, ctx: Context) => unknown) {
+function start(handler: (key: string, ctx: Context) => unknown, options: Partial<Assignment> = {}) {
   const moves: string[] = [];
   class Recording extends MemoryJob {
     override async readSecrets() {
@@ -29,7 +30,7 @@ function start(handler: (key: string, ctx: Context) => unknown) {
   const slots = new Slots(1);
   const fields = { release: "", replayPatienceMs: 0, isStopping: false, isCrowded: false, isInContact: true };
   const payload = decodeUnresolved('"secret://key"');
-  const job = { job_id: "1", attempt: 1, max_retries: 0, timeout_seconds: 2, has_payload: true, payload };
+  const job = { job_id: "1", attempt: 1, max_retries: 0, timeout_seconds: 2, has_payload: true, payload, ...options };
   const attempt = new Attempt(job as Assignment, task("t", handler), { link, slots, onFailure() {}, ...fields });
   return { attempt, link, moves, slots, ended: attempt.run() };
 }
@@ -111,6 +112,25 @@ test("a client inside a task sends no secret of its job, and other callers are n
   assert.equal(link.end!.body.error, undefined);
   await outside;
   assert.equal(bodies.length, 2);
+});
+
+test("progress restarts the progress timeout, and a wait pauses it", async (context) => {
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  const options = { timeout_seconds: 0, progress_timeout_seconds: 4 };
+  const works = start(async (_, ctx) => {
+    setTimeout(() => ctx.progress(0.5), 3_000);
+    await once(ctx.signal, "abort");
+  }, options);
+  const waits = start((_, ctx) => ctx.event("paid", { timeout: "1d" }), options);
+  const reasons = [];
+  for (let round = 0; round < 3; round++) {
+    await settle();
+    context.mock.timers.tick(3_000);
+    reasons.push(works.attempt.stopReason);
+  }
+  await works.ended;
+  assert.deepEqual([reasons, waits.attempt.stopReason], [[undefined, undefined, "timeout"], undefined]);
+  assert.match(works.link.end!.body.error!, /no progress within its progress_timeout of 4 s/);
 });
 
 for (const place of ["handler", "step"]) {

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Context, NonRetryable, ReplayDiverged, StoredValue, task } from "../src/index.ts";
+import { type Context, NonRetryable, ReplayDiverged, RetryLater, StoredValue, task } from "../src/index.ts";
 import { runTask } from "../src/testing.ts";
 
 const timeout = "30d";
@@ -85,7 +85,8 @@ for (const [style, hide] of Object.entries(HIDDEN)) {
       await ctx.sleep("pause", "1h");
       return ctx.receive("second", { timeout });
     });
-    for (const messages of [[], [{ payload: 1 }]]) {
+    const isKnownLoser = ["callback", "finally"].includes(style); // The later wait ends it, unless its callback has run.
+    for (const messages of isKnownLoser ? [[{ payload: 1 }]] : [[], [{ payload: 1 }]]) {
       const isExplained = (error: unknown) =>
         error instanceof ReplayDiverged && /"second".*"first"/.test(error.message);
       await assert.rejects(runTask(hides, undefined, { messages }), isExplained);
@@ -281,4 +282,54 @@ test("a result in the external store fails the job, and reaches no handler", asy
   const given = { calls: { large: stored }, events: { large: stored } };
   for (const isCall of [true, false]) await assert.rejects(runTask(reads, isCall, given), StoredValue);
   assert.deepEqual(seen, []);
+});
+
+const MISTAKES: Record<string, (ctx: Context) => Promise<unknown>> = {
+  "an empty name": (ctx) => ctx.run(["mail", ""], () => 1),
+  "a promise as a step": (ctx) => ctx.run("mail", Promise.resolve() as never),
+  "a wrong duration": (ctx) => ctx.sleep("pause", "soon" as never),
+  "a wait without a timeout": (ctx) => ctx.receive("ok", undefined as never),
+  "a payload that is not JSON": (ctx) => ctx.call("call", "other", new Map()),
+  "a wait inside a step": (ctx) => ctx.run("outer", () => ctx.sleep("inner", 1)),
+};
+
+for (const [mistake, make] of Object.entries(MISTAKES)) {
+  test(`a mistake in the code reaches no handler: ${mistake}`, async () => {
+    let isHandled = false;
+    await assert.rejects(runTask(task("skips", (_, ctx) => make(ctx).catch(() => (isHandled = true)))));
+    assert.equal(isHandled, false);
+  });
+}
+
+test("an HTTP error keeps the status and the body of its response", async () => {
+  const response = { status: 404, data: { code: 7 }, request: new WeakMap(), config: { auth: "password" } };
+  const get = () => Promise.reject(Object.assign(new NonRetryable("404"), { response }));
+  const gets = task("gets", (_, ctx) => ctx.run("get", get).catch((error) => error.response));
+  assert.deepEqual(await runTask(gets), { status: 404, data: { code: 7 } });
+});
+
+test("a given result covers the repeats and items of its name, and an unused one causes a warning", async (context) => {
+  const warn = context.mock.method(process, "emitWarning", () => {});
+  // oxlint-disable-next-line unbound-method
+  const charges = task("charges", (_, { run }) =>
+    Promise.all(["charge", "charge", ["charge", 1], ["charge", 2]].map((name) => run(name, () => "real"))),
+  );
+  const steps = { charge: "any", "charge / 2": "second", chrage: 0 };
+  assert.deepEqual(await runTask(charges, undefined, { steps }), ["any", "any", "any", "second"]);
+  assert.match(String(warn.mock.calls[0]?.arguments[0]), /no step "chrage"/);
+});
+
+test("a delay may have a word as its unit, or be a Retry-After header", () => {
+  const delays = ["1 second", "2 hours", "500ms", "30", new Date(0).toUTCString(), 2_000];
+  assert.deepEqual(
+    delays.map((delay) => new RetryLater(delay).seconds),
+    [1, 7_200, 0.5, 30, 0, 2],
+  );
+  assert.throws(() => new RetryLater("2 moons"), /not a duration/);
+});
+
+test("a branded string keeps its type", async () => {
+  type UserId = string & { brand: "user" };
+  const echoes = task("echoes", (_, ctx): Promise<UserId> => ctx.run("id", () => "ann" as UserId));
+  assert.equal(await runTask(echoes), "ann");
 });

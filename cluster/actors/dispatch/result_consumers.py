@@ -23,7 +23,7 @@ class ResultUse(IntFlag):
     """What depends on a job's result, and whether the job depends on other results."""
 
     NOTHING = 0
-    STARTS_UNDOS = 1  # Its refusal would undo the steps of a workflow.
+    STARTS_UNDOS = 1  # Its refusal would undo a workflow's steps, or run a caller's error handler.
     FEEDS_JSON = 2  # Another job gets only the JSON of the result.
     READS_RESULTS = 4  # The job is a step that receives results, in a workflow with undos.
     GIVES_ITEMS = 8  # Unless the result is a list, a map step fails and starts undos.
@@ -72,7 +72,7 @@ class ResultConsumers:
             return use
         if watcher.kind == CALLS:
             called = state.tables.callers.get(watcher.id).calls[job_id]
-            return _feeding(called.takes_types)
+            return ResultUse.STARTS_UNDOS if called.reads_json else _feeding(called.takes_types)
         if watcher.kind == CALLBACKS and state.tables.callbacks.get(watcher.id).on_success:
             return _feeding(state.level >= LEVEL_19)
         return ResultUse.NOTHING

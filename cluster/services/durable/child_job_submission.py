@@ -160,6 +160,8 @@ async def _call_command(node: NodeParts, move_id: MoveId, move: CallMove) -> Cal
     if request.stream:
         next_number = node.live.streams.next_chunk_number(call.job_id, move_id.attempt)
         call = replace(call, streams_after=next_number - 1)
+    if request.reads_json and node.raft.state.level >= LEVEL_19:
+        call = replace(call, reads_json=True)
     if move.stops_for_locks and node.raft.state.level >= LEVEL_19:
         _require_no_lock_cycle(node, call)
         call = replace(call, stops_for_locks=True)

@@ -1,15 +1,29 @@
-/** The promise of a durable call. It knows its direct readers, and nothing about the promises that derive from it. */
+/** The promise of a durable call, or of a callback on one. It knows its readers and its races. */
+import { AsyncLocalStorage } from "node:async_hooks";
+import { currentTick } from "./ticks.ts";
+
+/** The latest call of the running branch of the code. An async function keeps it across its awaits. */
+export const lastCall = new AsyncLocalStorage<Call<unknown> | undefined>();
 
 export interface Race {
   isOver: boolean;
 }
 
 export class Call<Result> extends Promise<Result> {
-  /** Whether code has asked for the result outside a race: with `await`, a callback or `Promise.all`. */
-  isRead = false;
+  /** The latest tick in which any call has ended. */
+  static lastEndTick = 0;
+  /** The call that the same branch has made before this one. */
+  previous: Call<unknown> | undefined;
+  isOpen = true;
+  /** Whether the running code has just passed on both the result and the error, as a wrapper with a timeout does. */
+  isJustForwarded = false;
   /** It is called when the call gets another reader or enters a race. */
   onRead: (() => void) | undefined;
+  /** Whether the code that has made the call still runs, without an `await` in between. */
+  #isNew = true;
   readonly #races: Race[] = [];
+  /** The promises that `then` has returned. `await` and `Promise.all` call it too. */
+  readonly #readers: Call<unknown>[] = [];
 
   static override get [Symbol.species]() {
     return Promise;
@@ -17,19 +31,43 @@ export class Call<Result> extends Promise<Result> {
 
   /** Code may await a call later, or lose interest after a race. Its error must not end the process then. */
   static of<Result>(work: () => Promise<Result>): Call<Result> {
-    const call = new Call<Result>((resolve, reject) => void Promise.try(work).then(resolve, reject));
+    const call = new Call<Result>((resolve, reject) => {
+      const end = () => {
+        call.isOpen = false;
+        Call.lastEndTick = currentTick();
+      };
+      void lastCall.run(undefined, () => Promise.try(work).finally(end).then(resolve, reject));
+    });
     call.watch().catch(() => {});
+    queueMicrotask(() => {
+      call.#isNew = false;
+      call.isJustForwarded = false;
+    });
+    call.previous = lastCall.getStore();
+    lastCall.enterWith(call);
     return call;
   }
 
-  /** Whether only races have asked for the result, and all of them are over. */
-  get isLost(): boolean {
-    return !this.isRead && this.#races.length > 0 && this.#races.every((race) => race.isOver);
+  /** Whether code has asked for the result outside a race: with `await`, a callback or `Promise.all`. */
+  get isRead(): boolean {
+    return this.#readers.length > 0;
   }
 
   /** Whether nothing has asked for the result. */
   get isIgnored(): boolean {
     return !this.isRead && !this.#races.length;
+  }
+
+  /** Whether the result would only reach races that are over, directly or through callbacks. */
+  get isUnwanted(): boolean {
+    return (
+      !this.isIgnored && this.#races.every((race) => race.isOver) && this.#readers.every((each) => each.isUnwanted)
+    );
+  }
+
+  /** Whether the call is unwanted and has no callbacks. */
+  get isLost(): boolean {
+    return !this.isRead && this.isUnwanted;
   }
 
   /** Returns a plain promise of the result, and does not count as a reader. */
@@ -42,9 +80,13 @@ export class Call<Result> extends Promise<Result> {
     onValue?: ((value: Result) => Value | PromiseLike<Value>) | null,
     onError?: ((error: unknown) => Fallback | PromiseLike<Fallback>) | null,
   ): Promise<Value | Fallback> {
-    this.isRead = true;
+    const result = super.then(onValue, onError);
+    const reader = new Call<Value | Fallback>((resolve) => resolve(result));
+    reader.onRead = () => this.onRead?.();
+    this.#readers.push(reader);
+    this.isJustForwarded ||= this.#isNew && Boolean(onValue && onError);
     this.onRead?.();
-    return super.then(onValue, onError);
+    return reader;
   }
 
   /** Returns a plain promise of the result, for a race. */

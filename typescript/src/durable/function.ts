@@ -7,6 +7,7 @@ import { JOB_LOST, type Move, type MoveAnswer, NO_ROOM, type StepView } from "..
 import type { Attempt } from "../worker/attempt.ts";
 import type { Inbox } from "./inbox.ts";
 import { CHECKPOINT_READ, Journal, type SavedRecord } from "./journal.ts";
+import { UNSAVED_RACE } from "./outside-timers.ts";
 import { type Parked, type Policy, Sequencer } from "./sequencer.ts";
 import { Unawaited } from "./unawaited.ts";
 
@@ -60,8 +61,6 @@ export class DurableFunction implements Policy {
   readonly journal: Journal;
   readonly sequencer = new Sequencer(this);
   readonly unawaited = new Unawaited(this);
-  /** The turns of the sequencer in which the code has reacted to a result with another call. */
-  readonly turnsWithCalls = new Set<number>();
   /** Every attempt would throw these errors again, so they fail the job without retries. */
   readonly finalErrors = new WeakSet<object>();
   /** Whether this attempt has saved anything. */
@@ -113,12 +112,17 @@ export class DurableFunction implements Policy {
       parts.length && parts.every((part) => (typeof part === "string" ? part : Number.isSafeInteger(part)));
     if (!isValid || Buffer.byteLength(encode(name)) > NAME_BYTES_MAX) {
       throw new NonRetryable(
-        `The name of a step must be a string, an integer or a list of them, with 1 to ${NAME_BYTES_MAX} bytes.`,
+        `The name of a step must be a string, an integer or a list of them, with 1 to ${NAME_BYTES_MAX} bytes and no empty string.`,
       );
     }
-    if (this.isInStep) throw new NonRetryable(`${nameText(name)} waits inside a step. Move the wait between steps.`);
+    if (this.isInStep) {
+      const error = new NonRetryable(`${nameText(name)} waits inside a step. Move the wait between steps.`);
+      this.sequencer.halt(error); // A handler around the step must not hide the mistake.
+      throw error;
+    }
     this.attempt.secrets.requireNone(encode(name), "The name of a step");
-    this.turnsWithCalls.add(this.sequencer.turns);
+    if (this.attempt.timers.hasWinner)
+      this.sequencer.halt(new ReplayDiverged(`${nameText(name)} was not started. ${UNSAVED_RACE}`));
     const count = (this.#uses.get(encode(parts)) ?? 0) + 1;
     this.#uses.set(encode(parts), count);
     return count === 1 ? name : [...parts, `(repeat ${count})`];
@@ -153,7 +157,7 @@ export class DurableFunction implements Policy {
     await this.#checkpointKept;
   }
 
-  /** Fails the job. The call has had its effect, so no handler may take the error for its failure. */
+  /** Fails the job for a mistake in the code, which no handler may take for the failure of a call. */
   failPastHandlers(error: Error): Promise<never> {
     this.sequencer.halt(error);
     return new Promise(() => {});
@@ -263,14 +267,17 @@ export class DurableFunction implements Policy {
     const usualAt = due - now - stayMs < AWAY_MS_MIN ? Infinity : now + stayMs;
     const leaveAt = mustLeave ? now : Math.min(usualAt, halfTimeAt);
     if (leaveAt > now + STAY_MS + AWAY_MS_MIN) return;
-    this.#policyTimer = setTimeout(
-      () => void this.sequencer.pausedFor(() => this.#leave(waits)),
-      Math.max(leaveAt - now, 0),
-    );
+    const leave = () => {
+      if (!this.attempt.timers.isCompeting) void this.sequencer.pausedFor(() => this.#leave(waits));
+      else if (mustLeave || leaveAt === halfTimeAt) this.sequencer.halt(new ReplayDiverged(UNSAVED_RACE));
+      else this.onIdle(waits); // A suspension would lose the timer.
+    };
+    this.#policyTimer = setTimeout(leave, Math.max(leaveAt - now, 0));
   }
 
   onChange(): void {
     clearTimeout(this.#policyTimer);
+    this.attempt.noteProgress();
   }
 
   async #leave(waits: Parked[]): Promise<void> {

@@ -1,19 +1,21 @@
 /**
  * Hands events, messages and answers to the waits that the code still wants.
  *
- * A wait that was passed directly to a race and has lost stays open, because the code may await it again.
+ * A wait that has lost a race, directly or through `then`, stays open, because the code may await it again.
  * A later wait for the same subject ends the loser like a timeout, and takes over what the loser has
  * received. The end of the loser is a record of the journal, so a replay decides the same.
  *
- * Any other promise that loses a race may hide a wait. The waits that are open at the end of that race are
- * suspects. They get their results as usual, but the job stops if a later wait could miss a result for that reason.
+ * Any other promise that loses a race may hide a branch of the code, which JavaScript cannot cancel. The calls that
+ * are open at the end of that race are suspects, and so are the later calls of their branches. They get their results
+ * as usual, but the job stops if a suspect and another wait compete for one subject.
  */
 import { ReplayDiverged } from "../errors.ts";
 import { encode } from "../json.ts";
 import type { Move } from "../wire.ts";
-import { Call } from "./call.ts";
+import { Call, lastCall } from "./call.ts";
 import { type DurableFunction, type Name, nameText, type Outcome } from "./function.ts";
 import { onRead, onSettled } from "./promise-hooks.ts";
+import { currentTick } from "./ticks.ts";
 import type { Waits } from "./waits.ts";
 
 interface Wait {
@@ -21,10 +23,6 @@ interface Wait {
   kind: Move["kind"];
   subjects: string[];
   call: Call<unknown>;
-  /** The turn of the sequencer in which the wait has returned an event, a message or an answer. */
-  receivedIn?: number;
-  /** A promise that had lost a race has ended after this wait got its result, and may contain that result. */
-  isInLoser?: boolean;
   /** It is aborted when a later wait takes over. */
   takeover: AbortController;
   outcome: Promise<Outcome | null>;
@@ -40,8 +38,10 @@ export class Inbox {
   readonly #waits: Waits;
   /** The waits whose results the code has not got yet. */
   readonly #open = new Set<Wait>();
+  /** The waits that have returned a result after a race that they have lost, or may have lost. */
+  readonly #late = new Set<Wait>();
   /** The suspects of each promise that has lost a race, until the code asks for its result again. */
-  readonly #suspects = new Map<Promise<unknown>, Set<Wait>>();
+  readonly #suspects = new Map<Promise<unknown>, Set<Call<unknown>>>();
   /** What losers have received, in the order of the journal. */
   readonly #unclaimed: { subject: string; record: Outcome }[] = [];
 
@@ -55,40 +55,59 @@ export class Inbox {
   wait<Result>(name: Name, move: Move, read: (record: Outcome | null) => Result | Promise<Result>): Call<Result> {
     const { promise, resolve, reject } = Promise.withResolvers<Outcome | null>();
     const call = Call.of(() => promise.then(read));
+    this.#function.unawaited.addWait(name, call);
     let wait = this.#begin(name, move, call);
     const deliver = (ended: Wait) =>
       ended.outcome.then((record) => {
         if (call.isLost || !this.#open.delete(ended)) return;
-        if (record) ended.receivedIn = this.#function.sequencer.turns;
+        if (record && (call.isUnwanted || this.#isSuspect(call))) this.#late.add(ended);
         resolve(record);
       }, reject);
+    const startTick = currentTick();
     call.onRead = () => {
-      for (const suspects of this.#suspects.values()) suspects.delete(wait);
+      // The first reader belongs to the branch that has made the call. A later one wants the result.
+      if (currentTick() !== startTick) for (const suspects of this.#suspects.values()) suspects.delete(call);
+      this.#late.delete(wait);
       if (wait.takeover.signal.aborted) wait = this.#begin(name, move, call);
       void deliver(wait);
     };
     void deliver(wait);
-    this.#function.unawaited.addWait(name, call);
     return call;
+  }
+
+  /** The next call of a suspect's branch is a suspect too. */
+  noteCall(call: Call<unknown>): void {
+    for (const suspects of this.#suspects.values()) if (suspects.has(call.previous!)) suspects.add(call);
   }
 
   /** A promise that is not a call has lost a race. */
   noteHiddenLoser(loser: Promise<unknown>): void {
-    const suspects = new Set(this.#open.values().filter((wait) => !wait.call.isLost));
+    const suspects = new Set(this.#function.unawaited.openCalls.filter((call) => !call.isUnwanted));
     if (!suspects.size) return;
     onSettled(loser, () => {
-      for (const wait of this.#open) suspects.delete(wait); // The loser has not waited for these.
-      for (const wait of suspects) wait.isInLoser = true;
+      // The loser's branch has ended. It has not waited for the open calls, and makes no more.
+      for (const call of suspects) if (call.isOpen) this.#clearBranch(suspects, call);
     });
     onRead(loser, () => this.#suspects.delete(loser));
     this.#suspects.set(loser, suspects);
   }
 
-  /** Whether a suspect could still take a result, or has taken one that a loser may contain or that has led to no call. */
-  #mayHideResult(wait: Wait): boolean {
-    if (this.#open.has(wait)) return !wait.call.isLost;
-    if (wait.receivedIn === undefined) return false;
-    return wait.isInLoser || !this.#function.turnsWithCalls.has(wait.receivedIn);
+  #clearBranch(suspects: Set<Call<unknown>>, latest: Call<unknown>): void {
+    let call: Call<unknown> | undefined = latest;
+    while (call && suspects.delete(call)) call = call.previous;
+  }
+
+  #isSuspect(call: Call<unknown>): boolean {
+    return this.#suspects.values().some((suspects) => suspects.has(call));
+  }
+
+  /** Whether one of the two waits may belong to a lost branch, and take the result that the other needs. */
+  #competes(earlier: Wait, call: Call<unknown>): boolean {
+    if (this.#open.has(earlier)) {
+      return !earlier.call.isUnwanted && (this.#isSuspect(earlier.call) || this.#isSuspect(call));
+    }
+    const isOtherBranch = (suspects: Set<Call<unknown>>) => suspects.has(earlier.call) && !suspects.has(call);
+    return earlier.call.isUnwanted || this.#suspects.values().some(isOtherBranch);
   }
 
   #begin(given: Name, move: Move, call: Call<unknown>): Wait {
@@ -96,20 +115,16 @@ export class Inbox {
     const name = this.#waits.claim(given, move);
     const subjects = subjectsOf(given, move);
     const isRival = (wait: Wait) => wait.subjects.some((subject) => subjects.includes(subject));
-    const suspects = this.#suspects.values().flatMap((waits) => waits);
-    const suspect = suspects.find((wait) => isRival(wait) && this.#mayHideResult(wait));
-    if (suspect) {
+    const competitor = [...this.#open, ...this.#late].find((wait) => isRival(wait) && this.#competes(wait, call));
+    if (competitor) {
       sequencer.halt(
         new ReplayDiverged(
-          `The wait ${nameText(given)} could miss its result, because the wait ${nameText(suspect.name)} may have lost a race inside another promise. ` +
+          `The waits ${nameText(given)} and ${nameText(competitor.name)} compete for one result, and one of them may have lost a race inside another promise. ` +
             "Use the wait's timeout instead of the race, pass the wait directly to Promise.race, or keep the losing promise and await it again.",
         ),
       );
     }
-    for (const waits of this.#suspects.values()) {
-      for (const wait of waits) if (isRival(wait) && wait.receivedIn !== undefined) waits.delete(wait); // A loop has gone on.
-    }
-    const losers = [...this.#open].filter((wait) => isRival(wait) && wait.call.isLost);
+    const losers = [...this.#open].filter((wait) => isRival(wait) && wait.call.isUnwanted);
     for (const loser of losers) this.#end(loser);
     const takeover = new AbortController();
     const receive = async () => {
@@ -118,7 +133,7 @@ export class Inbox {
       if (index >= 0) return sequencer.turn(this.#unclaimed.splice(index, 1)[0]!.record);
       return this.#waits.wait(name, move, takeover.signal);
     };
-    const wait = { name: given, kind: move.kind, subjects, call, takeover, outcome: receive() };
+    const wait = { name: given, kind: move.kind, subjects, call, takeover, outcome: lastCall.run(undefined, receive) };
     this.#open.add(wait);
     return wait;
   }

@@ -1,7 +1,7 @@
 /** Saves the error of a step. The first run and every replay throw the same restored copy. */
 import { inspect } from "node:util";
 import * as ownErrors from "../errors.ts";
-import { encode } from "../json.ts";
+import { encode, isObject } from "../json.ts";
 import type { Secrets } from "../secrets.ts";
 import type { Schemas } from "../wire.ts";
 import { restoreValue, saveValue } from "./saved-values.ts";
@@ -21,6 +21,10 @@ const BUILT_IN: ErrorClass[] = [
 const MESSAGE_LENGTH_MAX = 10_000;
 const FIELD_LENGTH_MAX = 16_384;
 const DEPTH_MAX = 3;
+/** Libraries such as got and zod make these fields non-enumerable. */
+const HIDDEN_FIELDS = ["response", "issues"];
+/** An HTTP response also has its request, with a socket and credentials. */
+const RESPONSE_FIELDS = ["status", "statusCode", "statusText", "ok", "data", "body"];
 
 /** Returns the type and the message of anything that was thrown. Secrets are masked before the message is cut. */
 export function describe(error: unknown, mask: (text: string) => string): { type: string; message: string } {
@@ -37,7 +41,7 @@ export function saveError(error: unknown, secrets: Secrets, parents: unknown[] =
   if (typeof error !== "object" || error === null) return saved;
   const path = [...parents, error];
   saved.bases = classNames(error);
-  saved.attributes = Object.fromEntries(Object.entries(error).flatMap((field) => saveField(field, secrets, path)));
+  saved.attributes = saveFields(error, [...Object.keys(error), ...HIDDEN_FIELDS], secrets, path);
   if (depth === DEPTH_MAX) return saved;
   if ("cause" in error && error.cause !== undefined) saved.cause = saveError(error.cause, secrets, path, depth + 1);
   if (error instanceof AggregateError)
@@ -45,8 +49,20 @@ export function saveError(error: unknown, secrets: Secrets, parents: unknown[] =
   return saved;
 }
 
-/** Leaves out a field that is large or no data, such as a socket. */
-function saveField([name, value]: [string, unknown], secrets: Secrets, parents: unknown[]): [string, unknown][] {
+/** Leaves out a field that is large or no data, such as a socket. Such a `response` keeps its status and body. */
+function saveFields(owner: object, names: string[], secrets: Secrets, parents: unknown[]): Record<string, unknown> {
+  const fields = [...new Set(names)]
+    .filter((name) => name in owner)
+    .flatMap((name): [string, unknown][] => {
+      const value: unknown = Reflect.get(owner, name);
+      const whole = saveField(name, value, secrets, parents);
+      if (whole.length || name !== "response" || !isObject(value)) return whole;
+      return [[name, saveFields(value, RESPONSE_FIELDS, secrets, parents)]];
+    });
+  return Object.fromEntries(fields);
+}
+
+function saveField(name: string, value: unknown, secrets: Secrets, parents: unknown[]): [string, unknown][] {
   try {
     const saved = saveValue(value, secrets, parents);
     return encode(saved).length <= FIELD_LENGTH_MAX ? [secrets.maskJson([name, saved])] : [];

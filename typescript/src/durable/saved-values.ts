@@ -7,10 +7,10 @@ import { type ErrorClass, restoreError, saveError } from "./saved-errors.ts";
 
 const TAG = "$quorate_js";
 
-/** The type of a value after it was saved. An instance of your own class keeps its fields, but not its methods. */
+/** The type of a value after it was saved. An instance of your own class keeps its fields, but not its methods and getters. */
 export type Saved<T> = unknown extends T
   ? T
-  : T extends Date | Uint8Array | Error
+  : T extends string | number | bigint | boolean | Date | Uint8Array | Error
     ? T
     : T extends (...args: never[]) => unknown
       ? undefined

@@ -13,6 +13,7 @@
  * - After `halt`, no call starts or returns. The code sees no exception, so it cannot swallow the halt.
  */
 import { TIMER_MS_MAX } from "../durations.ts";
+import { outsideTask } from "./promise-hooks.ts";
 
 export interface Parked {
   due: number;
@@ -35,8 +36,6 @@ export class Sequencer {
   /** Resolves with the reason of the halt, once no call is active. */
   readonly halted: Promise<Error>;
   haltReason: Error | undefined;
-  /** How many results the code has got. */
-  turns = 0;
 
   readonly #policy: Policy;
   readonly #halted = Promise.withResolvers<Error>();
@@ -117,7 +116,7 @@ export class Sequencer {
   schedule(): void {
     this.#policy.onChange();
     clearTimeout(this.#timer);
-    if (!this.#isScheduled) setImmediate(() => this.#advance());
+    if (!this.#isScheduled) outsideTask(() => setImmediate(() => this.#advance()));
     this.#isScheduled = true;
   }
 
@@ -128,7 +127,6 @@ export class Sequencer {
     } else if (this.#pauses) {
       return;
     } else if (this.#ready.length) {
-      this.turns++;
       this.#ready.sort((a, b) => b.place - a.place);
       this.#ready.pop()!.deliver();
       this.schedule();

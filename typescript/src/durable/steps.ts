@@ -89,7 +89,7 @@ export class Steps {
     const name = this.#function.claim(given);
     const plan = {
       name,
-      code: attempt.host.standIn?.(plainName(name)) ?? code,
+      code: attempt.host.standIn?.(name) ?? code,
       maxRetries: options.max_retries ?? attempt.job.max_retries,
       timeoutMs,
       known,
@@ -259,10 +259,15 @@ export class Steps {
   }
 
   #warnOfLostClass(error: unknown, copy: Error): void {
-    if (!(error instanceof Error) || error instanceof DOMException || copy instanceof error.constructor) return;
+    if (!(error instanceof Error) || error instanceof DOMException) return;
     const { task } = this.#function.attempt;
+    const isUnrestorable = task.errors.some((each) => error instanceof each && !(copy instanceof each));
+    if (!isUnrestorable && copy instanceof error.constructor) return;
     const { name } = error.constructor;
-    const warning = `The task ${task.name} gets a step's ${name} without its class. For instanceof, add the option { errors: [${name}] } to the task.`;
+    const advice = isUnrestorable
+      ? "This class cannot be restored, so test error.name instead of instanceof."
+      : `For instanceof, add the option { errors: [${name}] } to the task.`;
+    const warning = `The task ${task.name} gets a step's ${name} without its class. ${advice}`;
     if (!warnedClasses.has(warning)) process.emitWarning(warning, "QuorateWarning");
     warnedClasses.add(warning);
   }

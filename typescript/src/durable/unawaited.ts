@@ -15,11 +15,16 @@ export class Unawaited {
     this.#function = owner;
   }
 
+  get openCalls(): Call<unknown>[] {
+    return [...this.#work, ...this.#waits.keys()].filter((call) => call.isOpen);
+  }
+
   /** Notes a step, a called job or a checkpoint. */
   addWork(name: Name, call: Call<unknown>): void {
     if (this.#function.isInStep) return;
     if (this.#function.attempt.isCompleting)
       this.#warn(`${nameText(name)} was not started, because the job had ended.`);
+    this.#function.inbox?.noteCall(call);
     this.#work.add(call);
     call.watch().catch((error) => this.#failures.push({ call, name, error }));
     onSettled(call, () => {
@@ -30,6 +35,7 @@ export class Unawaited {
 
   /** Notes a sleep, or a wait for an event, a message or an answer. */
   addWait(name: Name, call: Call<unknown>): void {
+    this.#function.inbox?.noteCall(call);
     this.#waits.set(call, name);
     onSettled(call, () => this.#waits.delete(call));
   }

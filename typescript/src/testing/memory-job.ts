@@ -23,6 +23,13 @@ export interface Given {
 
 const BACKOFF_SECONDS = 1;
 
+/** Returns the key that gives a result to the name. A key also covers the repeats and items of its name. */
+export function keyFor(name: unknown, results: Record<string, unknown>): string | undefined {
+  const parts = [name].flat();
+  const keys = parts.map((_, index) => plainName(parts.slice(0, index + 1)));
+  return keys.findLast((key) => Object.hasOwn(results, key));
+}
+
 /** The time of one test, which a job shares with the jobs that it calls. */
 export class Clock {
   skippedMs = 0;
@@ -148,16 +155,15 @@ export class MemoryJob implements Link {
 
   async #endOf({ kind, name, value, events = [], question }: Move): Promise<Stored | undefined> {
     const { calls = {}, answers = {} } = this.#given;
-    const key = plainName(name);
+    const key = kind === "call" ? keyFor(name, calls) : plainName(name);
     if (kind === "call") {
-      const outcome = Object.hasOwn(calls, key)
-        ? { output: calls[key] ?? null }
-        : await this.#runCall((value as Schemas["CallRequest"]).job);
+      const outcome =
+        key !== undefined ? { output: calls[key] ?? null } : await this.#runCall((value as Schemas["CallRequest"]).job);
       return { result: { id: "2", ...outcome } };
     }
     if (question)
-      return Object.hasOwn(answers, key)
-        ? { result: answers[key], by: "test", ended_at: new Date(this.#now).toISOString() }
+      return Object.hasOwn(answers, key!)
+        ? { result: answers[key!], by: "test", ended_at: new Date(this.#now).toISOString() }
         : undefined;
     if (kind === "receive") {
       const index = this.#messages.findIndex(({ topic = "default" }) => events.includes(topic));

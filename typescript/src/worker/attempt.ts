@@ -1,6 +1,7 @@
 /** Runs one attempt of a job, and reports how it has ended. */
-import { DurableFunction, HandedBack, Suspended } from "../durable/function.ts";
-import { currentAttempt } from "../durable/promise-hooks.ts";
+import { DurableFunction, HandedBack, type Name, Suspended } from "../durable/function.ts";
+import { OutsideTimers } from "../durable/outside-timers.ts";
+import { currentAttempt, outsideTask } from "../durable/promise-hooks.ts";
 import { describe } from "../durable/saved-errors.ts";
 import { TIMER_MS_MAX } from "../durations.ts";
 import {
@@ -38,7 +39,7 @@ export interface Host {
   /** Whether the cluster certainly still counts the worker as alive. */
   readonly isInContact: boolean;
   /** In a test, it returns the code that runs in place of a step. */
-  standIn?(step: string): (() => unknown) | undefined;
+  standIn?(step: Name): (() => unknown) | undefined;
   /** In a test, it returns the time on a clock that jumps over waits. */
   now?(): number;
   onFailure(job: Assignment, failure: Schemas["FailRequest"], error: unknown): void;
@@ -50,6 +51,7 @@ export class Attempt {
   readonly host: Host;
   readonly link: Link;
   readonly output = new LiveOutput(this);
+  readonly timers = new OutsideTimers();
   /** From this time on, a waiting function leaves, so that its wait does not run into the timeout. */
   readonly halfTimeAt: number;
   secrets = NO_SECRETS;
@@ -65,6 +67,9 @@ export class Attempt {
   readonly #halted = Promise.withResolvers<never>();
   readonly #hung = Promise.withResolvers<never>();
   #hungTimer: NodeJS.Timeout | undefined;
+  #progressTimer: NodeJS.Timeout | undefined;
+  #isStalled = false;
+  #awaitsSlot = false;
   #function: DurableFunction | undefined;
   #slot: Promise<boolean> | undefined;
   #slotlessSince: number | undefined;
@@ -120,7 +125,10 @@ export class Attempt {
     try {
       if (this.stopReason === "lost") return;
       if (this.stopReason === "timeout" && !(outcome.status === "rejected" && outcome.reason instanceof Suspended)) {
-        await this.#fail({ error_type: "timeout", error: `ran longer than its timeout of ${timeout_seconds} s` });
+        const error = this.#isStalled
+          ? `made no progress within its progress_timeout of ${this.job.progress_timeout_seconds} s`
+          : `ran longer than its timeout of ${timeout_seconds} s`;
+        await this.#fail({ error_type: "timeout", error });
       } else {
         await (outcome.status === "fulfilled" ? this.#complete(outcome.value) : this.#reportError(outcome.reason));
       }
@@ -160,10 +168,28 @@ export class Attempt {
     if (this.#hasEnded) return false;
     this.#slotlessMs = this.slotlessMs;
     this.#slotlessSince = undefined;
-    return (this.#slot ??= this.host.slots.take());
+    this.#awaitsSlot = true;
+    const isTaken = await (this.#slot ??= this.host.slots.take());
+    this.#awaitsSlot = false;
+    this.noteProgress();
+    return isTaken;
+  }
+
+  /** Restarts the progress timeout. It is paused while the function waits, or waits for a slot. */
+  noteProgress(): void {
+    const ms = (this.job.progress_timeout_seconds ?? 0) * 1000;
+    if (!ms || ms > TIMER_MS_MAX || this.#hasEnded) return;
+    clearTimeout(this.#progressTimer);
+    const stall = () => {
+      if (this.#awaitsSlot) return;
+      this.#isStalled = !this.stopReason;
+      this.stop("timeout");
+    };
+    this.#progressTimer = outsideTask(() => setTimeout(stall, ms));
   }
 
   freeSlot(): void {
+    clearTimeout(this.#progressTimer);
     void this.#slot?.then((isTaken) => isTaken && this.host.slots.give());
     this.#slot = undefined;
     this.#slotlessSince ??= performance.now();
@@ -173,6 +199,7 @@ export class Attempt {
   async saveCheckpoint(checkpoint: unknown, first?: () => Promise<void>): Promise<void> {
     if (this.#hasEnded) throw new Stopped("lost");
     this.secrets.requireNoneInResult(encode(checkpoint), "The checkpoint");
+    this.noteProgress();
     const saving = this.#lastCheckpoint
       .then(first)
       .then(() => this.link.report(this.job, "checkpoint", { checkpoint }, this.lost));

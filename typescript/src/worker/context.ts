@@ -42,6 +42,25 @@ export interface QuestionOptions {
   remind?: Duration;
 }
 
+/** They are bound, so that `const { run, sleep } = ctx` works. */
+const METHODS = [
+  "log",
+  "progress",
+  "checkpoint",
+  "run",
+  "now",
+  "uuid",
+  "patched",
+  "sleep",
+  "event",
+  "receive",
+  "reply",
+  "reject",
+  "ask",
+  "confirm",
+  "call",
+] as const;
+
 function timeoutSeconds(timeout: Duration): number {
   return Math.max(toSeconds(timeout), 0.001);
 }
@@ -70,6 +89,7 @@ export class Context<Tasks = AnyTasks> {
     this.attempt = attempt.job.attempt;
     this.failures = attempt.job.failures;
     this.maxRetries = attempt.job.max_retries;
+    for (const name of METHODS) Object.defineProperty(this, name, { value: this[name].bind(this), writable: true });
   }
 
   /** It is aborted after the job's timeout, on a cancellation, and when a shutdown interrupts the job. */
@@ -109,6 +129,7 @@ export class Context<Tasks = AnyTasks> {
 
   /** Shows how far the job is, as a fraction from 0 to 1. */
   progress(fraction: number | null, message?: string): void {
+    this.#attempt.noteProgress();
     this.#attempt.output.progress(fraction, message);
   }
 
@@ -120,7 +141,7 @@ export class Context<Tasks = AnyTasks> {
     const keep = hasCalled
       ? () => owner.keepCheckpoint(saveValue(restoreValue(this.#job.checkpoint, task.errors), secrets))
       : undefined;
-    return this.#work("checkpoint", async () => {
+    return this.#start("checkpoint", async () => {
       const saved = saveValue(value, secrets);
       if (!owner?.isInStep) this.#ownCheckpoint = { value: saved };
       await this.#attempt.saveCheckpoint(saved, keep);
@@ -162,14 +183,15 @@ export class Context<Tasks = AnyTasks> {
 
   /** Sleeps for a duration or until a time, without using a slot. */
   sleep(name: Name, duration: Duration | Date): Promise<void> {
-    const call = Call.of(async () => {
+    const sleep = async () => {
       const { waits, steps } = this.#durable;
       await waits.sleep(
         this.#nameOfSleep(name),
         toSeconds(duration instanceof Date ? duration.getTime() - this.#attempt.now() : duration),
       );
       steps.oweToken();
-    });
+    };
+    const call = Call.of(() => this.#guarded(sleep));
     this.#durable.owner.unawaited.addWait(name, call);
     return call;
   }
@@ -243,7 +265,7 @@ export class Context<Tasks = AnyTasks> {
     return this.#work(name, async () => {
       const { owner, waits } = this.#durable;
       const json = payload === undefined ? undefined : this.#attempt.secrets.unresolve(plain(payload));
-      const move: Move = { kind: "call", known: 1, value: { job: jobRequest(task, json, options) } };
+      const move: Move = { kind: "call", known: 1, value: { job: jobRequest(task, json, options), reads_json: true } };
       const record = await waits.wait(waits.claim(name, move), move);
       const outcome = record!.result as Schemas["CallOutcome"];
       if ((outcome.status ?? "completed") === "completed") return this.#inline<ResultOf<Tasks, T>>(outcome.output);
@@ -283,10 +305,25 @@ export class Context<Tasks = AnyTasks> {
   }
 
   /** Starts a step, a called job or a checkpoint, which the function finishes even if the code does not await it. */
-  #work<Result>(name: Name, work: () => Promise<Result>): Promise<Result> {
+  #start<Result>(name: Name, work: () => Promise<Result>): Promise<Result> {
     const call = Call.of(work);
     this.#attempt.function?.unawaited.addWork(name, call);
     return call;
+  }
+
+  #work<Result>(name: Name, work: () => Promise<Result>): Promise<Result> {
+    return this.#start(name, () => this.#guarded(work));
+  }
+
+  /** Only the saved failure of a step or a called job reaches a handler. Any other error is a mistake in the code. */
+  async #guarded<Result>(work: () => Promise<Result>): Promise<Result> {
+    const { owner } = this.#durable;
+    try {
+      return await work();
+    } catch (error) {
+      if (owner.isInStep || owner.finalErrors.has(error as object)) throw error;
+      return owner.failPastHandlers(error as Error);
+    }
   }
 
   #wait<Result>(
@@ -301,7 +338,7 @@ export class Context<Tasks = AnyTasks> {
         return read(record);
       });
     } catch (error) {
-      return Call.of(() => Promise.reject(error));
+      return Call.of(() => this.#guarded(() => Promise.reject(error)));
     }
   }
 

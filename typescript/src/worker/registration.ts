@@ -1,5 +1,5 @@
 /** A worker's registration with the cluster. If the cluster has forgotten the worker, it registers again. */
-import { RequestRefused } from "../errors.ts";
+import { InvalidRequest, RequestRefused } from "../errors.ts";
 import type { Task } from "../task.ts";
 import type { RequestOptions, Transport } from "../transport.ts";
 import type { Schemas } from "../wire.ts";
@@ -48,8 +48,17 @@ export class Registration {
   async declare(tasks: Task[], release?: string): Promise<string[]> {
     const options = Object.fromEntries(tasks.map((task) => [task.name, task.options]));
     const request = { body: { tasks: options, queues: this.#offer.queues, release }, signal: this.#stopping };
-    const answer = await this.#transport.request<Schemas["DeclareAnswer"]>("POST", "/v1/tasks", request);
-    return answer.refused.map(({ detail }) => detail);
+    try {
+      const answer = await this.#transport.request<Schemas["DeclareAnswer"]>("POST", "/v1/tasks", request);
+      return answer.refused.map(({ detail }) => detail);
+    } catch (error) {
+      if (error instanceof InvalidRequest && tasks.length === 1)
+        error.message = `The task ${tasks[0]!.name} has invalid options: ${error.message}`;
+      // The cluster's message does not name the task, so each one is declared alone.
+      if (error instanceof InvalidRequest && tasks.length > 1)
+        for (const task of tasks) await this.declare([task], release);
+      throw error;
+    }
   }
 
   /** Sends a poll or a heartbeat. Returns undefined if the worker had to register again. */

@@ -13,7 +13,7 @@ import { ClusterLink } from "./link.ts";
 import { Registration } from "./registration.ts";
 import { Slots } from "./slots.ts";
 
-const SPEAKS = ["all_reports", "secrets", "waking"];
+const SPEAKS = ["all_reports", "progress_timeouts", "secrets", "waking"];
 const SIGNALS = ["SIGINT", "SIGTERM"] as const;
 const POLL_SECONDS = 10;
 const POLL_JOBS_MAX = 1_000;

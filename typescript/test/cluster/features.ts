@@ -168,6 +168,30 @@ for (const kind of ["event", "receive"] as const) {
   });
 }
 
+test("a function gets a Python result with dates as JSON", async (context) => {
+  const reads = task("reads", (_, ctx) => ctx.call("invoice", "invoice"));
+  await serve(context, [reads]);
+  assert.deepEqual(await resultOf(client.submit(reads)), { day: "2027-01-01", total: "1.50" });
+});
+
+test("a job that makes no progress times out", async (context) => {
+  const options = { progress_timeout_seconds: 1, max_retries: 0 };
+  const stalls = task("stalls", (_, ctx) => once(ctx.signal, "abort"), options);
+  await serve(context, [stalls]);
+  await assert.rejects(resultOf(client.submit(stalls)), /made no progress/);
+});
+
+test("a function stays on its worker for a timer in a race", async (context) => {
+  const expires = task("expires", (_, ctx) => Promise.race([ctx.receive("ok", { timeout }), sleep(11_000, "late")]));
+  await serve(context, [expires]);
+  assert.equal(await resultOf(client.submit(expires)), "late");
+});
+
+test("a worker names the task that has an unknown option", async () => {
+  const tasks = [task("right", () => 1), task("wrong", () => 1, { concurrency: 2 } as never)];
+  await assert.rejects(new Worker({ tasks, handleSignals: false }).run(), /task wrong .*concurrency/);
+});
+
 test("each language calls the other", async (context) => {
   const shout = task("shout", (text: string) => text.toUpperCase(), { queue: "node" });
   const mixed = task("mixed", (_, ctx) =>

@@ -144,6 +144,7 @@ def call_child(
         is_named=is_named,
         must_finish=move.must_finish,
         takes_types=restores_types(state, job),
+        reads_json=move.reads_json,
     )
     if state.level >= LEVEL_15 and (extra := tables.jobs[child_id].extra) is not None:
         called = replace(called, unique_key=extra.unique_key)

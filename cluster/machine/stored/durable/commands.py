@@ -79,7 +79,7 @@ class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
     `streams_after` passes the job's chunks to the caller's readers, after the chunk with that
     number of the caller's attempt. From level 19 on, `stops_for_locks` says that the worker stops
     the caller if the call is refused: see `locks.cycles`. With `is_detached`, the wait ends at once
-    with the job's id, and the job is independent of the function.
+    with the job's id, and the job is independent of the function. `reads_json` is as in `Called`.
     """
 
     wait: Wait
@@ -93,6 +93,7 @@ class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
     streams_after: Count | None = None
     stops_for_locks: bool = False
     is_detached: bool = False
+    reads_json: bool = False
 
 
 class Renew(_Move, array_like=True, frozen=True, gc=False, tag=5):

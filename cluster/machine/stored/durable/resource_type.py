@@ -83,6 +83,8 @@ FUNCTION_TYPE = ResourceType(
             "Renew.payload_types",
             "Called.takes_types",
             "Called.output_types",
+            "Called.reads_json",
+            "Call.reads_json",
             "Call.stops_for_locks",
             "Call.is_detached",
             "Function.only_listens",

@@ -494,7 +494,8 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     is undone or gets a new job.
 
     From level 19 on, `takes_types` says that the worker which made the call restores types. Only
-    then does the caller get the `output_types`, so every replay reads the same value.
+    then does the caller get the `output_types`, so every replay reads the same value. With
+    `reads_json`, the caller expects plain JSON, so a result may lose its types.
     """
 
     wait: Wait
@@ -509,6 +510,7 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     unique_key: str = ""
     takes_types: bool = False
     output_types: str = ""  # of an `outcome` that the caller has yet to get
+    reads_json: bool = False
 
     def always_continues(self, level: int) -> bool:
         """Return whether a retry of the caller continues the failed job and its keys, even if all

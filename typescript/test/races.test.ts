@@ -1,0 +1,138 @@
+/** Races against timers, and losers that JavaScript cannot cancel. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { type Context, ReplayDiverged, task } from "../src/index.ts";
+import { runTask } from "../src/testing.ts";
+
+const timeout = "30d";
+
+/** Limits the time as p-timeout does, without a race. */
+function wrapped(call: Promise<unknown>, ms: number): Promise<unknown> {
+  let timer: NodeJS.Timeout;
+  return new Promise((resolve, reject) => {
+    call.then(resolve, reject);
+    timer = setTimeout(resolve, ms, "late");
+  }).finally(() => clearTimeout(timer));
+}
+
+const LIMITS: Record<string, (start: () => Promise<unknown>, ms: number) => Promise<unknown>> = {
+  race: (start, ms) => Promise.race([start(), sleep(ms, "late")]),
+  "timer first": (start, ms) => Promise.any([sleep(ms, "late"), start()]),
+  helper: (start, ms) => Promise.race([(async () => await start())(), sleep(ms, "late")]),
+  wrapper: (start, ms) => wrapped(start(), ms),
+};
+
+for (const [style, limit] of Object.entries(LIMITS)) {
+  test(`a timer that wins stops the job before the next step: ${style}`, async () => {
+    const effects: unknown[] = [];
+    const quotes = task("quotes", async (_, ctx) => {
+      const release = Promise.withResolvers<void>();
+      const price = await limit(() => ctx.run("quote", () => release.promise), 20);
+      release.resolve();
+      await ctx.run("tell", () => effects.push(price));
+    });
+    await assert.rejects(runTask(quotes), /"tell" was not started.*ctx.sleep/);
+    assert.deepEqual(effects, []);
+  });
+
+  test(`a timer that loses stops nothing: ${style}`, async () => {
+    const quotes = task("quotes", async (_, ctx) => {
+      const price = await limit(() => ctx.run("quote", () => "live"), 2_000);
+      await ctx.sleep("pause", "1d");
+      return ctx.run("tell", () => price);
+    });
+    assert.equal(await runTask(quotes), "live");
+  });
+
+  test(`a suspension does not lose a timer in silence: ${style}`, async () => {
+    const waits = task("waits", (_, ctx) => limit(() => ctx.receive("ok", { timeout }), 2_000));
+    await assert.rejects(runTask(waits), /competes with setTimeout/);
+  });
+}
+
+test("timers that compete with no call stop nothing", async () => {
+  const staggers = task("staggers", async (_, ctx) => {
+    const branch = async (item: number) => {
+      await ctx.run(["slow", item], () => sleep(30)).catch(() => {});
+      await sleep(item);
+      await ctx.run(["next", item], () => sleep(5));
+    };
+    const branches = [];
+    for (const item of [1, 2, 3]) {
+      branches.push(branch(item));
+      await sleep(2);
+    }
+    await Promise.all(branches);
+    ctx.log("waiting");
+    const saves = async () => await ctx.sleep("short", "1h").then(() => ctx.checkpoint(1));
+    await Promise.race([saves(), ctx.sleep("long", "1d")]);
+    return ctx.run("last", () => "done");
+  });
+  assert.equal(await runTask(staggers), "done");
+});
+
+test("a loop of races ends the waits that have lost inside callbacks", async () => {
+  const reminds = task("reminds", async (_, ctx) => {
+    const winners = [];
+    for (let round = 0; round < 3; round++) {
+      const paid = ctx.receive("paid", { timeout }).then(() => "paid");
+      winners.push(await Promise.race([paid, ctx.sleep("pause", "1d").then(() => "late")]));
+      await ctx.run("remind", () => {});
+    }
+    return winners;
+  });
+  assert.deepEqual(await runTask(reminds, undefined, { messages: [{ payload: 1 }] }), ["paid", "late", "late"]);
+});
+
+test("a loop may keep the promise of a callback until it wins", async () => {
+  const keeps = task("keeps", async (_, ctx) => {
+    const first = ctx.receive("first", { timeout }).then((message) => message?.payload);
+    await Promise.race([first, Promise.resolve()]);
+    await ctx.sleep("pause", "1h");
+    return [await Promise.race([first, ctx.sleep("limit", "1d")]), (await ctx.receive("second", { timeout }))?.payload];
+  });
+  assert.deepEqual(await runTask(keeps, undefined, { messages: [{ payload: 1 }, { payload: 2 }] }), [1, 2]);
+});
+
+const HELPERS: Record<string, (ctx: Context) => Promise<unknown>> = {
+  "its step still runs": async (ctx) => [await ctx.receive("first", { timeout }), await ctx.sleep("audit", "9d")],
+  "its wait begins after the race": async (ctx) => [await ctx.uuid(), await ctx.receive("first", { timeout })],
+  "its wait begins after the other": async (ctx) => [
+    await ctx.sleep("s", "2h"),
+    await ctx.receive("first", { timeout }),
+  ],
+  "it is a loop": async (ctx) => {
+    while (await ctx.receive("first", { timeout })) await ctx.uuid();
+  },
+};
+
+for (const [style, helper] of Object.entries(HELPERS)) {
+  test(`a helper that has lost a race takes no message in silence: ${style}`, async () => {
+    const hides = task("hides", async (_, ctx) => {
+      await Promise.race([helper(ctx), Promise.resolve()]);
+      await ctx.sleep("pause", "1h");
+      return ctx.receive("second", { timeout });
+    });
+    const messages = style.endsWith("other") ? [] : [{ payload: 1 }];
+    const isExplained = (error: unknown) => error instanceof ReplayDiverged && /compete for one/.test(error.message);
+    await assert.rejects(runTask(hides, undefined, { messages }), isExplained);
+  });
+}
+
+for (const isInBackground of [false, true]) {
+  test(`a loop gets its messages beside a helper that has lost a race: background ${isInBackground}`, async () => {
+    const listens = task("listens", async (_, ctx) => {
+      const seen: unknown[] = [];
+      const listen = async () => {
+        for (let message; (message = await ctx.receive("work", { timeout }));)
+          seen.push(message.payload, await ctx.run("do", () => 0));
+      };
+      const listening = isInBackground ? listen() : undefined;
+      await Promise.race([(async () => await ctx.sleep("slow", "9d"))(), Promise.resolve()]);
+      await (listening ?? listen());
+      return seen;
+    });
+    assert.deepEqual(await runTask(listens, undefined, { messages: [{ payload: 1 }, { payload: 2 }] }), [1, 0, 2, 0]);
+  });
+}
