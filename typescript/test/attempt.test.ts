@@ -114,6 +114,20 @@ test("a client inside a task sends no secret of its job, and other callers are n
   assert.equal(bodies.length, 2);
 });
 
+test("a timer that wins before its rival has started stops the job too", async (context) => {
+  const reading = Promise.withResolvers<void>();
+  const { link, moves, ended } = start(async (_, ctx) => {
+    await Promise.race([ctx.run("quote", () => 1), nextTurn()]);
+    reading.resolve();
+    await ctx.run("tell", () => 1);
+  });
+  const send = link.sendMoves.bind(link);
+  context.mock.method(link, "sendMoves", (texts: string[]) => reading.promise.then(() => send(texts)));
+  await ended;
+  assert.match(link.end!.body.error!, /"tell" was not started/);
+  assert.doesNotMatch(moves.join(), /tell/);
+});
+
 test("progress restarts the progress timeout, and a wait pauses it", async (context) => {
   context.mock.timers.enable({ apis: ["setTimeout"] });
   const options = { timeout_seconds: 0, progress_timeout_seconds: 4 };

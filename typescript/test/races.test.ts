@@ -1,11 +1,19 @@
 /** Races against timers, and losers that JavaScript cannot cancel. */
 import assert from "node:assert/strict";
-import { test } from "node:test";
+import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Context, ReplayDiverged, task } from "../src/index.ts";
 import { runTask } from "../src/testing.ts";
 
 const timeout = "30d";
+
+/** The timers of lost races must not delay the end of the test. */
+const ended = new AbortController();
+after(() => ended.abort());
+
+function late(ms: number): Promise<unknown> {
+  return sleep(ms, "late", { signal: ended.signal }).catch(() => {});
+}
 
 /** Limits the time as p-timeout does, without a race. */
 function wrapped(call: Promise<unknown>, ms: number): Promise<unknown> {
@@ -13,13 +21,14 @@ function wrapped(call: Promise<unknown>, ms: number): Promise<unknown> {
   return new Promise((resolve, reject) => {
     call.then(resolve, reject);
     timer = setTimeout(resolve, ms, "late");
+    ended.signal.addEventListener("abort", () => clearTimeout(timer));
   }).finally(() => clearTimeout(timer));
 }
 
 const LIMITS: Record<string, (start: () => Promise<unknown>, ms: number) => Promise<unknown>> = {
-  race: (start, ms) => Promise.race([start(), sleep(ms, "late")]),
-  "timer first": (start, ms) => Promise.any([sleep(ms, "late"), start()]),
-  helper: (start, ms) => Promise.race([(async () => await start())(), sleep(ms, "late")]),
+  race: (start, ms) => Promise.race([start(), late(ms)]),
+  "timer first": (start, ms) => Promise.any([late(ms), start()]),
+  helper: (start, ms) => Promise.race([(async () => await start())(), late(ms)]),
   wrapper: (start, ms) => wrapped(start(), ms),
 };
 
@@ -38,7 +47,7 @@ for (const [style, limit] of Object.entries(LIMITS)) {
 
   test(`a timer that loses stops nothing: ${style}`, async () => {
     const quotes = task("quotes", async (_, ctx) => {
-      const price = await limit(() => ctx.run("quote", () => "live"), 2_000);
+      const price = await limit(() => ctx.run("quote", () => "live"), 60_000);
       await ctx.sleep("pause", "1d");
       return ctx.run("tell", () => price);
     });
@@ -46,7 +55,7 @@ for (const [style, limit] of Object.entries(LIMITS)) {
   });
 
   test(`a suspension does not lose a timer in silence: ${style}`, async () => {
-    const waits = task("waits", (_, ctx) => limit(() => ctx.receive("ok", { timeout }), 2_000));
+    const waits = task("waits", (_, ctx) => limit(() => ctx.receive("ok", { timeout }), 60_000));
     await assert.rejects(runTask(waits), /competes with setTimeout/);
   });
 }

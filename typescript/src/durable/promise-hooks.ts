@@ -85,7 +85,7 @@ function watchRaces(method: "race" | "any"): void {
       race.isOver = true;
       attempt.timers.endRace(race);
       const isDurable = [startTick, Call.lastEndTick].includes(currentTick());
-      if (hasCalls && !isDurable && attempt.function?.sequencer.hasOpenCalls) attempt.timers.hasWinner = true;
+      if (hasCalls && !isDurable && attempt.function?.unawaited.openCalls.length) attempt.timers.hasWinner = true;
       for (const loser of pending) attempt.function?.inbox?.noteHiddenLoser(loser);
       attempt.function?.unawaited.wake();
     });
