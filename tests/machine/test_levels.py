@@ -14,6 +14,7 @@ from cluster.machine import commands as c
 from cluster.machine import feature_level_support, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.base.command_results import DONE, AssignedIds, Rejected
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.named_resources import Put
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
@@ -26,10 +27,17 @@ from cluster.machine.feature_level_support import (
     level_needed,
 )
 from cluster.machine.state import State
-from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.imports.commands import ImportLost, Origin, StoredJob
+from cluster.machine.stored.jobs.dead_letter_rows import DeadJob, encode_dead_letters
+from cluster.machine.stored.jobs.rows import (
+    ON_CONFLICT_CANCEL_PREVIOUS,
+    ON_CONFLICT_REPLACE,
+    JobSpec,
+)
 from cluster.machine.stored.limits.rows import LimitSubject
 from cluster.machine.stored.locks.tables.lock_holders import LockHolder
 from cluster.machine.stored.workers.rows import WorkerSpec
+from tests.machine_driver import tell
 
 
 @pytest.mark.slow
@@ -194,3 +202,14 @@ def test_a_table_counts_in_the_digest_from_its_own_level_on() -> None:
     state.tables.by_level.append((HIGHEST_LEVEL + 1, later))
     assert state.tables.digest_row_counts(HIGHEST_LEVEL) == counts
     assert state.tables.digest_row_counts(HIGHEST_LEVEL + 1) == [*counts, len(later)]
+
+
+def test_an_imported_job_that_cancels_previous_jobs_needs_level_19() -> None:
+    """Release 0.8.0 would decode the policy, and import the job as one that replaces nothing."""
+    state = State()
+    tell(state, c.SubmitJobs([c.JobGroup(JobSpec("work"), [b"1"])]))
+    columns = encode_dead_letters([DeadJob(state.tables.jobs[1], 0, "", "", "")])
+    for policy in (ON_CONFLICT_REPLACE, ON_CONFLICT_CANCEL_PREVIOUS):
+        item = StoredJob(Origin(1, "default"), columns, on_conflict=policy)
+        needs_19 = level_needed(ImportLost([item], 1, 2, 3)) == LEVEL_19
+        assert needs_19 == (policy == ON_CONFLICT_CANCEL_PREVIOUS)

@@ -8,5 +8,8 @@ IMPORT_TYPE = ResourceType(
     name="import",
     level=LEVEL_13,
     commands=(ImportLost, ImportSignals),
-    later={LEVEL_14: (ImportSignals,), LEVEL_19: ("StoredJob.holder", "StoredJob.output_types")},
+    later={
+        LEVEL_14: (ImportSignals,),
+        LEVEL_19: ("StoredJob.holder", "StoredJob.output_types", "StoredJob.on_conflict=7"),
+    },
 )
