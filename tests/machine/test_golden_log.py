@@ -26,8 +26,9 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base import snapshot_record_splitting
 from cluster.machine.base.command_results import Rejected
-from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_18, OLDEST_SERVED_LEVEL
+from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_18, LEVEL_19, OLDEST_SERVED_LEVEL
 from cluster.machine.commands import Command
+from cluster.machine.feature_level_support import FIELD_LEVELS
 from cluster.machine.stored.jobs.rows import Attempt
 from cluster.machine.stored.stable_encoding import encode_stable
 from tests.machine_driver import reloaded, tell
@@ -151,13 +152,16 @@ def test_the_golden_logs_contain_every_released_command() -> None:
 
 
 def fields_set_in(value: object) -> Iterator[str]:
-    """Yields `Struct.field` for each field, at any depth, that differs from its default."""
+    """Yields `Struct.field` for each field, at any depth, that differs from its default. For a
+    number or a text, also yields `Struct.field=value`."""
     if isinstance(value, msgspec.Struct):
         for field in msgspec.structs.fields(type(value)):
             has_factory = field.default_factory is not msgspec.NODEFAULT
             default = field.default_factory() if has_factory else field.default
             if (inner := getattr(value, field.name)) != default:
                 yield f"{type(value).__name__}.{field.name}"
+                if isinstance(inner, int | str):
+                    yield f"{type(value).__name__}.{field.name}={inner}"
                 yield from fields_set_in(inner)
     elif isinstance(value, dict):
         yield from fields_set_in([*value.values()])
@@ -176,15 +180,31 @@ def test_the_scripted_run_sets_every_field_of_level_16() -> None:
     assert fields - {*fields_set_in([batches, rows])} == set()
 
 
-@pytest.mark.slow
-def test_the_scripted_run_sets_every_field_of_level_18() -> None:
+@pytest.fixture(scope="module")
+def scripted_values() -> list[object]:
+    """The commands of the scripted run, and the rows of its last state."""
     state, entries = scripted_run()
-    batches = [*map(c.decode_batch, entries)]
     rows = [record for _, record, _ in snapshot._sections([dump(state)])]
-    names = (each.name for each in current_lines() if each.level == LEVEL_18)
-    fields = {name for name in names if "." in name and "=" not in name}
+    return [*map(c.decode_batch, entries), *rows]
+
+
+def fields_of_level(level: int) -> set[str]:
+    names = (each.name for each in current_lines() if each.level == level)
+    return {name for name in names if "." in name and "=" not in name}
+
+
+@pytest.mark.slow
+def test_the_scripted_run_sets_every_field_of_level_18(scripted_values: list[object]) -> None:
+    unset = fields_of_level(LEVEL_18) - {*fields_set_in(scripted_values)}
     # Only a function with more than 1,000 streamed calls sets this field.
-    assert fields - {*fields_set_in([batches, rows])} == {"StreamingCaller.first_number"}
+    assert unset == {"StreamingCaller.first_number"}
+
+
+@pytest.mark.slow
+def test_the_scripted_run_sets_every_field_of_level_19(scripted_values: list[object]) -> None:
+    declared = {name for name, level in FIELD_LEVELS.items() if level == LEVEL_19}
+    expected = fields_of_level(LEVEL_19) | declared
+    assert expected - {*fields_set_in(scripted_values)} == set()
 
 
 def test_the_scripted_run_replays_to_its_snapshot() -> None:

@@ -7,7 +7,7 @@ at level 17 are those of release 0.7.0, and its logs depend on them.
 from typing import NamedTuple
 
 import pytest
-from scripted_run import CHARGE, HOUR_MS, WORK, Run, step
+from scripted_log import CHARGE, HOUR_MS, WORK, Run, step
 
 from cluster.machine import commands as c
 from cluster.machine.base.command_results import PerJobCodes, Rejected

@@ -7,7 +7,7 @@ from machine_moves import declared_limits
 from machine_replicas import book, dump
 from machine_values import NAMES, NUMBER_MAX, QUEUES, Move
 from msgspec.structs import replace
-from scripted_run import WORK, WORKER_ID, Run
+from scripted_log import WORK, WORKER_ID, Run
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
