@@ -417,6 +417,12 @@ def pass_types_to_caller_and_follow_ups(run: Run) -> None:
     assert DECIMAL in types_of(run, newest_job(run))
 
 
+def call_for_plain_json(run: Run) -> None:
+    caller = run.start_function(run.submit())
+    child = call(run, caller, reads_json=True)
+    assert run.state.tables.callers.get(caller).calls[child].reads_json
+
+
 def keep_types_for_retried_caller(run: Run) -> None:
     caller = run.start_function(run.submit())
     child = run.start(call(run, caller))
@@ -582,14 +588,26 @@ def lose_job_of_resized_worker(run: Run) -> None:
     run.refuse(ResizeWorker(worker_id, 2), Rejected.UNKNOWN_WORKER)
 
 
+def restore_retries_after_recovery(run: Run) -> None:
+    job_id = run.submit(replace(WORK, max_retries=9))
+    for _ in range(2):
+        run.fail(run.start_function(job_id), retry_at_ms=1)
+    assert run.state.tables.jobs[job_id].failures == 2
+    run.start_function(job_id)
+    run.advance(job_id, Save, replace(CHARGE, at_ms=run.state.now_ms))
+    run.fail(job_id, retry_at_ms=DAY_MS)
+    assert run.state.tables.jobs[job_id].failures == 1
+
+
 def run_undos_after_crash(run: Run) -> None:
-    """A replay that crashes again gets no further attempt."""
+    """After a replay that crashes too, one last attempt only runs the undos."""
     job_id = run.start_function(run.submit())
     run.advance(job_id, Save, UNDO_NOTE)
     run.advance(job_id, Save, CHARGE)
     run.fail(job_id, error_type="ProcessCrashed")
-    assert is_ready(run, job_id)
-    run.fail(run.start_function(job_id), error_type="ProcessCrashed")
+    for _ in range(2):
+        assert is_ready(run, job_id)
+        run.fail(run.start_function(job_id), error_type="ProcessCrashed")
     assert job_id in run.state.tables.dead
 
 
@@ -789,6 +807,16 @@ def tell_handler_of_step_without_job(run: Run) -> None:
     assert b'"failed"' in bytes(run.state.tables.jobs[flow.steps[1].job_id].payload)
 
 
+def tell_handler_of_late_step(run: Run) -> None:
+    """A step with an undo completes after the workflow's timeout."""
+    plans = step("book", undo=UNDO), HANDLER
+    flow = run.start_workflow(SubmitWorkflow("overdue", plans, timeout_ms=3_000))
+    job_id = run.start(flow.steps[0].job_id)
+    run.pass_time(5_000)
+    run.complete(job_id)
+    assert b'"deadline"' in bytes(run.state.tables.jobs[flow.steps[1].job_id].payload)
+
+
 def keep_run_whose_step_has_begun(run: Run) -> None:
     """The schedule starts other work now, and no worker serves the task of its run."""
     plan = replace(step("book", undo=UNDO), spec=replace(WORK, name="retired"))
@@ -978,6 +1006,7 @@ SCENARIOS = (
     change_types_of_payload,
     save_typed_values,
     pass_types_to_caller_and_follow_ups,
+    call_for_plain_json,
     keep_types_for_retried_caller,
     keep_types_from_older_worker,
     publish_typed_event,
@@ -988,6 +1017,7 @@ SCENARIOS = (
     record_slot_time,
     record_time_of_dropped_attempt,
     lose_job_of_resized_worker,
+    restore_retries_after_recovery,
     run_undos_after_crash,
     fail_after_crash_without_undos,
     submit_independent_job,
@@ -1005,6 +1035,7 @@ SCENARIOS = (
     handle_failure_of_workflow,
     run_handler_after_failed_rerun,
     tell_handler_of_step_without_job,
+    tell_handler_of_late_step,
     keep_run_whose_step_has_begun,
     count_cancelled_items,
     pass_closed_window,
