@@ -27,7 +27,6 @@ from ..errors import (
 )
 from ..wire import decoders
 from ..wire.bulk_operations import TAKES_COMPACT_BATCH, TAKES_HEADER, BatchAnswer
-from ..wire.cluster_identity import ANY_BODY_HEADER
 from ..wire.parent_jobs import RUNS_MAX, encode_batch
 from ..wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_lone_surrogate
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
@@ -241,24 +240,6 @@ async def submit_one(transport: Transport, request: JobRequest) -> str:
     if errors or job_id is None:
         raise errors.get(0) or OutcomeUnknown(_NO_ID_OR_ERROR)
     return job_id
-
-
-async def submit_once(transport: Transport, request: JobRequest, key: str) -> tuple[str, bool]:
-    """Like `submit_one`, but returns the id of an earlier submission with this idempotency key,
-    even if that had another payload or other options. Also returns whether there was one."""
-    (job,) = encode_requests((request,))
-    body = b"[" + job + b"]"
-    response = await transport.request(
-        "POST",
-        "/v1/jobs/batch",
-        body,
-        headers={"Idempotency-Key": key, ANY_BODY_HEADER: "true"},
-        answer_seconds=Transport.answer_seconds_for(body),
-    )
-    (job_id,), errors = _ids_and_errors(response.body, 1)
-    if errors or job_id is None:
-        raise errors.get(0) or OutcomeUnknown(_NO_ID_OR_ERROR)
-    return job_id, "Idempotency-Replayed" in response.headers
 
 
 async def submit_all(transport: Transport, requests: Sequence[JobRequest]) -> list[str]:

@@ -10,7 +10,6 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, ExtraResponse, Routes, respond
 from cluster.api.http.submission_keys import (
-    ANY_BODY,
     FROM_JOB,
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
@@ -65,7 +64,7 @@ class BatchQuery(Query, forbid_unknown_fields=True, frozen=True):
         ),
     ),
     media=("application/json", "application/x-ndjson", "application/msgpack"),
-    headers=(IDEMPOTENCY_KEY, KEY_TTL, ANY_BODY, FROM_JOB, KEY_NUMBER, PREFER),
+    headers=(IDEMPOTENCY_KEY, KEY_TTL, FROM_JOB, KEY_NUMBER, PREFER),
     response_headers=(PREFERENCE_APPLIED,),
     problems=("queue_full", "idempotency_mismatch", "spans_cells", OTHER_CELL),
 )

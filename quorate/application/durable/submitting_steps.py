@@ -11,8 +11,10 @@ from typing import Any, NamedTuple
 from ...clients.resources.workflows import Run, independent_submission
 from ...clients.sync import SyncRun
 from .calls_from_sync_functions import current_thread_wait
+from .step_keys import idempotency_key
 from .step_names import Name
 from .step_retries import Options
+from .step_threads import STEP
 from .submitted_jobs import handle_of
 lazy from ..app import Scheduler
 lazy from ..chains import Chain, Group
@@ -69,7 +71,7 @@ def _of_workflow(
     is_blocking = current_thread_wait() is not None
 
     async def start() -> str:
-        key = None if function.store.is_alone else function.context._submission_key("workflow")
+        key = None if function.store.is_alone else _key_of_step(function)
         with independent_submission(key):
             return (await submit()).id
 
@@ -80,6 +82,15 @@ def _of_workflow(
         return SyncRun(workflow._run_of(client.workflows, workflow_id), thread)
 
     return Submission(start, restore)
+
+
+def _key_of_step(function: Function) -> str:
+    """Returns an idempotency key that is the same in every try of the running step."""
+    step = STEP.get()
+    assert step is not None
+    context = function.context
+    job = context.find_public_id() or context.job_id
+    return f"{job} {idempotency_key(function.journal, context.job_id, step.key)} workflow"
 
 
 def _of_job(

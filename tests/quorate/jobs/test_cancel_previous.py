@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from quorate import BeginAgain, Context, EndedJob, JobCancelled, NonRetryable, Retry
+from quorate import BeginAgain, Context, EndedJob, JobCancelled, NonRetryable, Retry, RetryLater
 from quorate.testing import eager, simulated
 from tests.quorate.locks.locked_bank import Bank, check_state
 
@@ -193,28 +193,18 @@ async def test_a_repeated_request_cancels_nothing(site: Deploys) -> None:
         assert await newer.result() == 2
 
 
-@pytest.mark.parametrize("place", ["plain job", "batch", "step", "between steps", "after a month"])
-async def test_code_that_runs_again_cancels_nothing(site: Deploys, place: str) -> None:
-    ids: list[str] = []
-
-    async def submit() -> None:
-        options = {**LATEST, "description": f"try {len(ids)}"}
-        if place == "batch":
-            (job,) = await site.app.submit_many([site.plain.job(1, **options)])
-        else:
-            job = await site.plain.submit(1, **options)
-        ids.append(job.id)
-        if len(ids) == 1 and place in ("plain job", "batch", "step"):
-            raise ValueError("the connection was lost")
-
-    @site.app.task(retry=Retry(strategy="fixed", base_seconds=600, max_seconds=600, jitter=False))
+@pytest.mark.parametrize("place", ["step", "ctx.submit", "between steps"])
+@pytest.mark.parametrize("pause", ["6h", "30d"])
+async def test_a_replay_cancels_nothing(site: Deploys, place: str, pause: str) -> None:
+    @site.app.task()
     async def parent(ctx: Context) -> None:
         if place == "step":
-            await ctx.run("submit", submit)
-            return
-        await submit()
-        if place in ("between steps", "after a month"):
-            await ctx.sleep("pause", "30d" if place == "after a month" else "6h")
+            await ctx.run("submit", site.plain.submit, 1, **LATEST)
+        elif place == "ctx.submit":
+            await ctx.submit("submit", site.plain, 1, **LATEST)
+        else:
+            await site.plain.submit(1, **LATEST)
+        await ctx.sleep("pause", pause)
 
     async with simulated(site.app, nodes=1, workers=1) as world:
         job = await parent.submit()
@@ -222,133 +212,27 @@ async def test_code_that_runs_again_cancels_nothing(site: Deploys, place: str) -
         newer = await site.plain.submit(2, delay="60d", **LATEST)
         await job.result()
         assert await newer.status() == "pending"
-    assert len(ids) > 1
-    assert len({*ids}) == 1
-
-
-@pytest.mark.parametrize("place", ["plain job", "step", "after a step", "after an undo"])
-@pytest.mark.parametrize("retry", ["backoff", "by hand"])
-@pytest.mark.parametrize("has_submitted", [True, False])
-async def test_days_later_only_a_first_submission_cancels(
-    site: Deploys, place: str, retry: str, has_submitted: bool
-) -> None:
-    is_broken = True
-
-    async def submit() -> None:
-        if has_submitted or not is_broken:
-            await site.plain.submit(1, **LATEST)
-        if is_broken:
-            raise ValueError("the connection was lost")
-
-    backoff = Retry(strategy="fixed", base_seconds=300_000, max_seconds=300_000, jitter=False)
-
-    @site.app.task(retry=backoff, max_retries=int(retry == "backoff"))
-    async def parent(ctx: Context) -> None:
-        if place == "after a step":
-            await ctx.run("apply", site.apply, 0)
-        if place == "after an undo":
-            await ctx.with_options(undo=site.revert).run("apply", site.apply, 0)
-        await (ctx.run("submit", submit) if place in ("step", "after an undo") else submit())
-
-    async with simulated(site.app, nodes=1, workers=1) as world:
-        job = await parent.submit()
-        await world.run("5m")
-        is_broken = False
-        newer = await site.plain.submit(2, delay="60d", **LATEST)
-        await world.run("3d")
-        check_state(world)
-        if retry == "by hand" and place == "after an undo":
-            await site.app.client.jobs.retry(job.id, failed_steps="repeat")
-        elif retry == "by hand":
-            await site.app.client.jobs.retry(job.id)
-        await job.result()
-        await world.run("1m")
-        assert await newer.status() == ("pending" if has_submitted else "cancelled")
-    assert site.events.count(("begin", 1)) == 1
 
 
 @pytest.mark.parametrize("place", ["plain job", "step"])
-@pytest.mark.parametrize("holder", ["own job", "newer job", "cancelled job"])
-async def test_a_repeat_with_other_arguments_supersedes_only_its_own_job(
-    site: Deploys, place: str, holder: str
+@pytest.mark.parametrize("error", [RetryLater(60), ValueError()])
+async def test_each_try_supersedes_the_job_of_the_last(
+    site: Deploys, place: str, error: Exception
 ) -> None:
-    tries = [(1, 2), (3,), (4,), (4,)]
-    ids: list[str] = []
+    jobs: list[Any] = []
 
     async def submit() -> None:
-        for version in tries.pop(0):
-            ids.append((await site.plain.submit(version, delay="1d", **LATEST)).id)
-        if tries:
-            raise ValueError("the connection was lost")
+        jobs.append(await site.plain.submit(1, delay="1d", **LATEST))
+        if len(jobs) < 3:
+            raise error
 
-    @site.app.task(retry=Retry(strategy="fixed", base_seconds=60, max_seconds=60), max_retries=3)
+    @site.app.task()
     async def parent(ctx: Context) -> None:
         await (ctx.run("submit", submit) if place == "step" else submit())
 
-    async with simulated(site.app, nodes=1, workers=1) as world:
-        job = await parent.submit()
-        await world.run(1)
-        if holder != "own job":
-            newer = await site.plain.submit(9, delay="1d", **LATEST)
-        if holder == "cancelled job":
-            await newer.cancel()
-        await job.result()
-        await world.run("2d")
-    winner = 9 if holder == "newer job" else 4
-    assert site.events == [("begin", winner), ("end", winner)]
-    assert ids[-1] == ids[-2]
-    assert holder != "newer job" or ids[-1] == newer.id
-
-
-@pytest.mark.parametrize("fails", ["before", "after"])
-async def test_a_job_that_resumes_from_a_checkpoint_repeats_only_what_it_has_submitted(
-    site: Deploys, fails: str
-) -> None:
-    @site.app.task(retry=Retry(strategy="fixed", base_seconds=60, max_seconds=60))
-    async def parent(ctx: Context) -> None:
-        for version in range(ctx.last_checkpoint or 1, 3):
-            must_fail = version == 2 and ctx.attempt == 1
-            if not (must_fail and fails == "before"):
-                await site.plain.submit(version, delay="1d", **LATEST)
-            if must_fail:
-                raise ValueError("the connection was lost")
-            ctx.checkpoint(version + 1)
-
-    async with simulated(site.app, nodes=1, workers=1) as world:
-        job = await parent.submit()
-        await world.run(1)
-        await site.plain.submit(9, delay="1d", **LATEST)
-        await job.result()
-        await world.run("2d")
-    winner = 2 if fails == "before" else 9
-    assert site.events == [("begin", winner), ("end", winner)]
-
-
-@pytest.mark.parametrize("end", ["return", "begin again", "purge"])
-async def test_a_submission_is_forgotten_when_it_cannot_be_repeated(
-    site: Deploys, end: str
-) -> None:
-    @site.app.task()
-    async def parent(ctx: Context, is_first: bool = True) -> None:
-        if is_first:
-            await site.plain.submit(1, **LATEST)
-        await ctx.sleep("pause", "2d" if is_first else "30d")
-        if end == "begin again":
-            raise BeginAgain({"is_first": False})
-        if end == "purge":
-            raise NonRetryable("the check has failed")
-
-    async with simulated(site.app, nodes=1, workers=1) as world:
-        job = await parent.submit()
-        await world.run("36h")
-        leader = world.cluster.leader()
-        assert leader is not None
-        assert len(leader.raft.state.tables.requests) == 1
-        await world.run("1d")
-        if end == "purge":
-            await site.app.client.dlq.purge([job.id])
-        await world.run("2d")
-        assert len(leader.raft.state.tables.requests) == 0
+    async with simulated(site.app, nodes=1, workers=1):
+        await (await parent.submit()).result()
+        assert [await job.status() for job in jobs] == ["cancelled", "cancelled", "pending"]
 
 
 async def test_a_job_may_submit_the_same_arguments_again(site: Deploys) -> None:
