@@ -3,14 +3,16 @@
 One log entry creates a child and opens the caller's wait. The entry that ends the child also saves
 its outcome for the caller. So a crash can neither duplicate a call nor lose its result.
 
-When a caller ends, its open calls are cancelled. If the caller failed permanently or was cancelled,
-its completed calls are undone (saga compensation), the latest first.
+When a caller ends, its open calls are cancelled. From level 19 on, that happens before the undos of
+its steps if it has failed. If the caller failed permanently or was cancelled, its completed calls
+are undone (saga compensation), the latest first.
 
 From feature level 12 on, a call that another function waits for passes to that function instead of
 being cancelled. A running call that has an undo is asked to stop and stays in the table as
 abandoned. If it completes all the same, it is undone. The undos of its caller's other calls wait
 for its end, so that their order holds. A call that must finish is abandoned in the same way, but is
 not asked to stop, and keeps its retries. It ends once it only waits: see `outlasting_jobs`.
+The undos also wait for what a call has left at any depth: see `nested_work`.
 """
 
 from msgspec import json
@@ -45,7 +47,7 @@ from cluster.machine.reducers.jobs.keys.unique_and_idempotency_keys import free_
 from cluster.machine.reducers.jobs.links.compensation_queue_choice import with_compensation_queue
 from cluster.machine.reducers.jobs.links.dependencies_and_callbacks import (
     create_after,
-    create_callbacks,
+    create_first_undos,
     submit_linked,
 )
 from cluster.machine.reducers.jobs.links.priority_inheritance import raise_priority
@@ -55,7 +57,11 @@ from cluster.machine.reducers.jobs.watchers import (
     on_purge,
     on_revival,
 )
-from cluster.machine.reducers.journals.loose_ends import add_loose_end, note_outlasting
+from cluster.machine.reducers.journals.loose_ends import (
+    add_loose_end,
+    note_outlasting,
+    note_unwinding,
+)
 from cluster.machine.reducers.journals.steps_kept_on_retry import (
     is_key_use,
     mark_undone,
@@ -239,6 +245,8 @@ def _has_key_of(caller: Job, group: LinkedGroup) -> bool:
 @on_end(CALLS)
 def call_ended(state: State, watcher: JobWatcher, finished: Finished, effects: Effects) -> None:
     row, outcome = state.tables.callers.get(watcher.id), outcome_json(finished)
+    if row.calls[finished.job.id].is_own:
+        note_unwinding(state, finished.job, row.job_id)
     if row.calls[finished.job.id].is_abandoned:
         _abandoned_ended(state, row, finished.job, outcome, effects)
     else:
@@ -388,13 +396,13 @@ def cancel_open_calls(
 
 
 def cancel_calls(
-    state: State, caller: int, caller_outcome: str, effects: Effects
+    state: State, caller: int, caller_outcome: str, effects: Effects, *, has_failed: bool = False
 ) -> Yielding[None]:
     """Cancel the calls of this caller that have not ended. A failed call that an operator has
     retried outlasts the caller's failure, as it does if the retry comes after that failure."""
     row = state.tables.callers.find(caller)
     live_ids = [i for i in row.calls if i in state.tables.jobs] if row is not None else []
-    if row is not None and state.level >= LEVEL_15 and caller in state.tables.dead:
+    if row is not None and state.level >= LEVEL_15 and (has_failed or caller in state.tables.dead):
         live_ids = [i for i in live_ids if not row.calls[i].is_resumable]
     for count, job_id in enumerate(live_ids, 1):
         assert row is not None
@@ -429,8 +437,10 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
     if should_cancel and may_need_undo and job_id in state.tables.jobs:
         row.calls[job_id] = replace(called, has_failed=False)  # It may be a retried dead letter.
         state.tables.callers.abandon(row, job_id)
-    else:
-        state.tables.callers.remove(row, job_id)
+        return
+    state.tables.callers.remove(row, job_id)
+    if job is not None:
+        note_unwinding(state, job, row.job_id)
 
 
 def _note_loose_end(state: State, row: Caller, job_id: int, is_given_up: bool) -> None:
@@ -565,7 +575,9 @@ def _create_undos(
         if previous_id:
             previous_id = create_after(state, previous_id, called.undo, called.outcome, effects)
         else:
-            previous_id = create_callbacks(state, called.undo, [called.outcome], effects)[0]
+            (previous_id,) = create_first_undos(
+                state, row.job_id, called.undo, [called.outcome], effects
+            )
         exempt_undos(state, (previous_id,))
         share_locks(state, row.job_id, previous_id, is_undo=True)
         if count % JOBS_PER_YIELD == 0:

@@ -28,6 +28,7 @@ from cluster.machine.reducers.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.reducers.jobs.create_cancel_expire import cancel_one
 from cluster.machine.reducers.journals.idle_jobs import idle_tree
 from cluster.machine.reducers.journals.loose_ends import check_later, note_outlasting
+from cluster.machine.reducers.journals.nested_work import is_unwinding, nested_work
 from cluster.machine.reducers.workflows.late_waits import impose_deadline
 from cluster.machine.state import State
 from cluster.machine.stored.durable.tables.loose_ends import ENDING, OUTLASTING, UNDOING, LooseEnd
@@ -83,6 +84,10 @@ def _has_failed_undo(state: State, row: LooseEnd) -> bool:
     return row.kind == UNDOING and any(each in state.tables.dead for each in row.undo_ids)
 
 
+def _has_nested_work(state: State, row: LooseEnd) -> bool:
+    return is_unwinding(state.tables, row) and any(nested_work(state.tables, [row.job_id]))
+
+
 def check_loose_end(state: State, key: str, due_ms: int, effects: Effects) -> None:
     """Drop a row that is out of date, and check an outlasting job again, because a breaker may have
     opened. This is a timer handler."""
@@ -90,12 +95,15 @@ def check_loose_end(state: State, key: str, due_ms: int, effects: Effects) -> No
     row = table.by_job.get(int(key))
     if row is None or key_bucket(row.check_ms) != due_ms:
         return
-    if unfinished_job(state, row) is None and not _has_failed_undo(state, row):
+    is_needed = _has_failed_undo(state, row) or _has_nested_work(state, row)
+    if unfinished_job(state, row) is None and not is_needed:
         table.drop(row.job_id)
         return
     check_later(state, row)
     if row.kind == OUTLASTING:
         state.jobs_waiting.append(row.job_id)
+    elif row.kind == UNDOING:  # Another caller may have taken over the job that the undos wait for.
+        state.jobs_waiting.append(row.undo_ids[0])
 
 
 def add_outlasting_jobs(state: State) -> None:

@@ -99,7 +99,13 @@ from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.stored.jobs.tables.streamed_jobs import StreamedJobs
 from cluster.machine.stored.mailboxes.tables import TOPIC_PREFIX
 from cluster.machine.tables import Job
-from quorate.wire.durable import JOB_BYTES_MAX, RECORDS_MAX, STEPS_MAX, UNCLAIMED_EVENT
+from quorate.wire.durable import (
+    JOB_BYTES_MAX,
+    RECORDS_MAX,
+    STEPS_MAX,
+    UNCLAIMED_EVENT,
+    UNDOING_NAME,
+)
 from quorate.wire.parsing.value_types import EVENT_TYPES_PREFIX
 
 # Prefix of a record number in `Function.event_positions`. The value is the attempt that gave the
@@ -303,6 +309,8 @@ def _apply_move(  # noqa: PLR0912  # Every step passes through here, so it makes
         return Rejected.AFTER_REFUSED
     if isinstance(move, Save):  # the most common move
         code = _save(state, table, job, row, move)
+        if not code and move.record.name == UNDOING_NAME and state.level >= LEVEL_19:
+            run_to_end(cancel_calls(state, job.id, "has failed", effects, has_failed=True))
     elif isinstance(move, GiveBack) and move.record and state.level >= LEVEL_12:
         code = note_unclaimed(row, job.attempt, move.record)
     elif isinstance(move, MailboxOperation):

@@ -11,10 +11,11 @@ from cluster.machine.stored.durable.tables.loose_ends import (
     TIMER_PREFIX,
     UNCOVERED,
     UNDOING,
+    UNWINDING,
     LooseEnd,
 )
 from cluster.machine.stored.jobs import lifecycle
-from cluster.machine.tables import Job
+from cluster.machine.tables import Job, Tables
 
 CHECK_MS_MIN = 1_000
 CHECK_MS_MAX = 60_000
@@ -25,11 +26,14 @@ UNCOVERED_MAX = 10_000  # Beyond this number, a new row replaces the oldest one.
 def add_loose_end(state: State, job_id: int, kind: int, owner_id: int, count: int = 0) -> None:
     """Add a row for a job, unless the job has ended."""
     job = state.tables.jobs.get(job_id) if state.level >= LEVEL_19 else None
-    if job is None:
-        return
+    if job is not None:
+        _add_row(state, job, kind, owner_id, count)
+
+
+def _add_row(state: State, job: Job, kind: int, owner_id: int, count: int = 0) -> None:
     spec = job.spec_row.spec
     row = LooseEnd(
-        job_id=job_id,
+        job_id=job.id,
         kind=kind,
         owner_id=owner_id,
         queue=spec.queue,
@@ -49,6 +53,25 @@ def note_outlasting(state: State, job_id: int, owner_id: int) -> None:
     state.jobs_waiting.append(job_id)
 
 
+def note_unwinding(state: State, job: Job, owner_id: int) -> None:
+    """Link a call or step that has ended or was given up to its owner, if it may leave work."""
+    tables = state.tables
+    if state.level < LEVEL_19 or not _may_leave_work(tables, job):
+        return
+    row = tables.loose_ends.by_job.get(job.id)
+    if row is None or row.kind in (OUTLASTING, UNWINDING):
+        _add_row(state, job, UNWINDING, owner_id)
+
+
+def _may_leave_work(tables: Tables, job: Job) -> bool:
+    if tables.loose_ends.of_owner(job.id):
+        return True
+    if job.state == lifecycle.COMPLETED:
+        return bool(tables.callers.open_calls(job.id) or tables.callers.stopping_calls(job.id))
+    is_cleaning_up = job.id in tables.jobs and job.id in tables.functions.by_job
+    return is_cleaning_up or tables.callers.find(job.id) is not None
+
+
 def check_later(state: State, row: LooseEnd) -> None:
     """Store the row, and set its timer. The intervals grow with the age of the row."""
     interval_ms = min(max((state.now_ms - row.since_ms) // 4, CHECK_MS_MIN), CHECK_MS_MAX)
@@ -60,14 +83,16 @@ def check_later(state: State, row: LooseEnd) -> None:
 
 def end_loose_end(state: State, job: Job, function: Function | None) -> None:
     """Call this when a job that has a row fails, or its function ends. A retry of the job must
-    not find the old row."""
+    not count as outlasting or ending."""
     table = state.tables.loose_ends
     row = table.by_job[job.id]
-    if row.kind == UNDOING:
+    if row.kind in (UNDOING, UNWINDING):
         return
-    was_ended = row.kind != OUTLASTING and job.state != lifecycle.COMPLETED
-    if not (was_ended and function is not None and function.has_work_not_undone()):
+    if row.kind == OUTLASTING:  # Its owner may have changed. The current owner links it again.
         table.drop(job.id)
+        return
+    if job.state == lifecycle.COMPLETED or function is None or not function.has_work_not_undone():
+        table.put(replace(row, kind=UNWINDING))
         return
     if len(table.uncovered) >= UNCOVERED_MAX:
         table.drop(min(table.uncovered))

@@ -44,6 +44,7 @@ from cluster.machine.reducers.jobs.links.dependencies_and_callbacks import (
 )
 from cluster.machine.reducers.jobs.storage.create_delay_discard import payloads_in_parts
 from cluster.machine.reducers.jobs.watchers import RETRY_VETOES, on_end, on_purge, on_revival
+from cluster.machine.reducers.journals.loose_ends import note_unwinding
 from cluster.machine.reducers.ledgers.lineage import on_step_reset, on_workflow_restarted
 from cluster.machine.reducers.schedules.run_outcome_tracking import (
     on_workflow_ended,
@@ -503,6 +504,7 @@ def job_ended(
         return
     if flow.undoes:
         return  # The job was retried after its workflow was undone.
+    note_unwinding(state, job, flow.id)
     step = flow.steps[step_index]
     if job.state == COMPLETED and state.tables.applications.by_name:
         note_writer(state, step, job.worker_id)

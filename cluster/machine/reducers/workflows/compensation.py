@@ -8,7 +8,7 @@ from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.reducers.jobs.ending.outcome_json_for_dependents import outcome_json
 from cluster.machine.reducers.jobs.links.compensation_queue_choice import with_compensation_queue
-from cluster.machine.reducers.jobs.links.dependencies_and_callbacks import create_callbacks
+from cluster.machine.reducers.jobs.links.dependencies_and_callbacks import create_first_undos
 from cluster.machine.reducers.journals.loose_ends import add_loose_end
 from cluster.machine.reducers.limits.budgets import exempt_undos
 from cluster.machine.state import State
@@ -83,7 +83,7 @@ def create_undo_jobs(
     assert plan.undo is not None
     undo = with_compensation_queue(state, plan.undo, plan.spec.queue)
     undo = replace(undo, spec=with_workflow_tags(undo.spec, flow, plan))
-    job_ids = create_callbacks(state, undo, outcomes, effects, flow.logical)
+    job_ids = create_first_undos(state, flow.id, undo, outcomes, effects, flow.logical)
     exempt_undos(state, job_ids)
     add_loose_end(state, job_ids[-1], UNDOING, flow.id, len(job_ids))
     return job_ids

@@ -34,7 +34,7 @@ from cluster.machine.reducers.jobs.ending.outcome_json_for_dependents import (
 )
 from cluster.machine.reducers.jobs.finishing import finish_job
 from cluster.machine.reducers.jobs.keys.in_order_and_debounce import is_debounced_whole
-from cluster.machine.reducers.jobs.keys.superseded_work import superseded_work
+from cluster.machine.reducers.jobs.keys.superseded_work import SupersededWork, superseded_work
 from cluster.machine.reducers.jobs.keys.unique_and_idempotency_keys import (
     find_prior_result,
     next_predecessor,
@@ -47,6 +47,7 @@ from cluster.machine.reducers.jobs.links.priority_inheritance import (
 from cluster.machine.reducers.jobs.storage.create_delay_discard import payloads_in_parts
 from cluster.machine.reducers.jobs.submit_and_cancel import submit_jobs
 from cluster.machine.reducers.jobs.watchers import IMMEDIATE_WATCHER_KINDS, on_end, on_purge
+from cluster.machine.reducers.journals.nested_work import jobs_before_undo, nested_work
 from cluster.machine.reducers.limits.argument_keys import add_argument_keys
 from cluster.machine.reducers.registry import reduces
 from cluster.machine.state import NO_JOBS, State
@@ -61,7 +62,7 @@ from cluster.machine.stored.jobs.tables.links import (
     Dependents,
 )
 from cluster.machine.stored.time.replicated_timers import DUE, EXPIRE
-from cluster.machine.tables import Job
+from cluster.machine.tables import Job, Tables
 from quorate.wire.parsing.value_types import types_of_follow_up
 from quorate.wire.public_ids import cipher_of
 from quorate.wire.schedule_logical_time import LogicalTime
@@ -246,19 +247,26 @@ def _advance_successor(state: State, row: Dependents, ended_id: int, effects: Ef
 
 
 def advance_superseding_jobs(state: State, job_ids: list[int], effects: Effects) -> None:
-    """Release those of these jobs that have superseded others, unless work is left to wait for.
+    """Release those of these jobs that wait for superseded or nested work, unless some is left.
     Call this after the watchers of all ended jobs were notified, because they create the undos."""
     table = state.tables.dependents
     for job_id in job_ids:
         row = table.of(job_id)
         if row is None or not row.superseded:
             continue
-        work = superseded_work(state.tables, row.superseded, job_id)
+        work = _awaited_work(state.tables, row)
         table.drop(row)
         if work.awaited_id:
             table.put(replace(row, open=(work.awaited_id,), superseded=work.job_ids))
         else:
             _release(state, replace(row, superseded=()), effects)
+
+
+def _awaited_work(tables: Tables, row: Dependents) -> SupersededWork:
+    if not tables.loose_ends.is_undo(row.first):
+        return superseded_work(tables, row.superseded, row.first)
+    work = nested_work(tables, jobs_before_undo(tables, row.superseded[0], row.first))
+    return SupersededWork(row.superseded, max(work, default=0))  # The newest tends to end last.
 
 
 def _take_waiting_jobs(state: State, row: Dependents) -> Iterator[Job]:
@@ -438,18 +446,56 @@ def create_after(
 ) -> int:
     """Create a callback job that starts after the job `predecessor_id` has ended with any
     outcome."""
-    text, types = split_outcome(bytes(outcome))
-    options = replace(
-        _options_of(state, callback, types), run_at_ms=lifecycle.BLOCKED_DUE_MS, expires_at_ms=0
-    )
-    payloads = _payloads_of(state, callback, [text])
-    needs = callback.needs or Needs()
-    (job_id,) = create_follow_ups(state, options, payloads, replace(needs, locks=()), effects)
-    _attach_needs(state, job_id, Needs(needs.locks))  # It asks for them after its predecessor.
-    wait_ms = callback.queue_timeout_ms
-    row = Dependents(job_id, 1, (predecessor_id,), queue_timeout_ms=wait_ms, in_order=True)
+    row = _create_blocked(state, predecessor_id, callback, [outcome], effects)
     state.tables.dependents.put(row)
-    return job_id
+    return row.first
+
+
+def create_first_undos(
+    state: State,
+    owner_id: int,
+    callback: Callback,
+    outcomes: Iterable[ColdBytes],
+    effects: Effects,
+    logical: LogicalTime | None = None,
+) -> range:
+    """Like `create_callbacks`, for undos that start after the `nested_work` of their owner. The
+    caller must add their loose end."""
+    earlier_ids = jobs_before_undo(state.tables, owner_id, state.next_job_id)
+    if not earlier_ids:
+        return create_callbacks(state, callback, outcomes, effects, logical)
+    row = _create_blocked(state, earlier_ids[0], callback, outcomes, effects, logical)
+    state.tables.dependents.put(replace(row, superseded=(owner_id,)))
+    state.jobs_waiting.append(row.first)
+    return range(row.first, row.first + row.count)
+
+
+def _create_blocked(
+    state: State,
+    predecessor_id: int,
+    callback: Callback,
+    outcomes: Iterable[ColdBytes],
+    effects: Effects,
+    logical: LogicalTime | None = None,
+) -> Dependents:
+    """Create callback jobs that are not due, and return the row that will release them."""
+    first_id = state.next_job_id
+    needs = callback.needs or Needs()
+    for types, ends in groupby(map(split_outcome, map(bytes, outcomes)), itemgetter(1)):
+        options = _options_of(state, callback, types)
+        options = replace(options, run_at_ms=lifecycle.BLOCKED_DUE_MS, expires_at_ms=0)
+        payloads = _payloads_of(state, callback, map(itemgetter(0), ends))
+        create_follow_ups(state, options, payloads, replace(needs, locks=()), effects, logical)
+    job_ids = range(first_id, state.next_job_id)
+    for job_id in job_ids:
+        _attach_needs(state, job_id, Needs(needs.locks))  # It asks for them after its predecessor.
+    return Dependents(
+        first=first_id,
+        count=len(job_ids),
+        open=(predecessor_id,),
+        queue_timeout_ms=callback.queue_timeout_ms,
+        in_order=True,
+    )
 
 
 @on_purge(CALLBACKS)

@@ -20,6 +20,7 @@ OUTLASTING = 0  # The job was given up, but may finish so that it can be undone.
 ENDING = 1  # The job only waited, and was told to end.
 UNCOVERED = 2  # The job has ended in that way, and has left work that no undo has reversed.
 UNDOING = 3  # The job is the last of the undos that were created together.
+UNWINDING = 4  # The job has ended or cleans up, and may have left work: see `nested_work`.
 
 
 class LooseEnd(Struct, array_like=True, frozen=True, gc=False):

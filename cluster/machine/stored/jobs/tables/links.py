@@ -16,7 +16,8 @@ class Dependents(Struct, array_like=True, frozen=True, gc=False):
     due at `run_at_ms` or at once. With `in_order` any outcome releases them, but with `is_strict` a
     dead letter does not. With `supersedes`, the job is a debounced or replacing one, and messages
     for its key go to its predecessor. `superseded` has the jobs whose work must end before a job
-    that has cancelled them starts: see `superseded_work`."""
+    that has cancelled them starts: see `superseded_work`. For undos, it has the function or
+    workflow whose `nested_work` they wait for."""
 
     first: int
     count: int
