@@ -9,9 +9,11 @@ from machine_workflows import raised, tell
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18, LEVEL_19
+from cluster.machine.reducers.journals.idle_jobs import LONG_SLEEP_MS
 from cluster.machine.reducers.workflows.views import end_reason
 from cluster.machine.reducers.workflows.which_failures_are_handled import TIMEOUT_REASON
 from cluster.machine.state import State
+from cluster.machine.stored.durable.tables.loose_ends import UNWINDING
 from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.stored.jobs.commands import JobPostponement, RetryJobs
 from cluster.machine.stored.jobs.rows import Callback, JobSpec
@@ -195,7 +197,7 @@ def test_a_step_that_waits_in_a_cancelled_workflow_of_level_18_ends_with_the_upg
 
 
 def postpone(run: Run, job_id: int) -> None:
-    postponement = JobPostponement(job_id, 1, run.state.now_ms + 10 * TIMEOUT_MS)
+    postponement = JobPostponement(job_id, 1, run.state.now_ms + 2 * LONG_SLEEP_MS)
     tell(run.state, c.PostponeJobs(1, [postponement]))
 
 
@@ -210,10 +212,12 @@ def test_level_17_gives_the_job_the_deadline_of_its_workflow() -> None:
     assert run.flow.state == lifecycle.COMPLETED
 
 
-def test_a_step_that_has_failed_for_waiting_leaves_no_row_for_its_retry() -> None:
+def test_a_step_that_has_failed_for_waiting_is_no_longer_ending() -> None:
     run = Run(PAY)
     postpone(run, run.begin("pay"))
     run.time_out()
     tell(run.state, c.RaiseLevel(LEVEL_19))  # Any entry fires the deadline.
     assert run.flow.state == lifecycle.FAILED
+    assert {row.kind for row in run.state.tables.loose_ends.rows()} == {UNWINDING}
+    run.time_out()
     assert not run.state.tables.loose_ends

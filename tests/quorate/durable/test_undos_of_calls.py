@@ -292,10 +292,10 @@ async def start_waiting_workflow(shop: Shop, how: str, patience: int | None) -> 
     @flow.task()
     async def confirm(hold: str, ctx: Context) -> str:
         if how == "postponed":
-            raise RetryLater(1)
+            raise RetryLater(7_200)
         if how == "postponed late":
             await asyncio.sleep(6)
-            raise RetryLater(3_600)
+            raise RetryLater(7_200)
         if how == "sleeping":
             await ctx.sleep("rest", "2h")
         if how == "receiving late":
