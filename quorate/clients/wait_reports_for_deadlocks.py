@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 
-from ..errors import Conflict, Deadlock, QuorateError, TooManyWaiting, Unavailable
+from ..errors import Conflict, Deadlock, QuorateError, TooManyWaiting, Unavailable, ValidationError
 from ..wire.workers import WaitsRequest
 from . import payloads
 from .connection.sync_async_bridge import switch_to_loop
@@ -47,6 +47,7 @@ class _WaitReports:
         self._awaited = awaited
         self._loan = loan
         self._has_timeout = has_timeout
+        self._reports_loan = True
         self.scope = asyncio.timeout(None)
         self.refusal: Conflict | None = None
         self.task: asyncio.Task[None] | None = None
@@ -56,13 +57,13 @@ class _WaitReports:
 
     async def _report(self, *, is_over: bool = False) -> None:
         job = self._job
-        loan = self._loan
+        is_lent = self._loan is not None and self._loan.is_lent
         body = WaitsRequest(
             **self._awaited,
             lock_owners=[*LOCK_OWNERS.get()],
             attempt=job.attempt,
             keeps_slot=job.keeps_slot,
-            has_lent_slot=loan is not None and loan.is_lent,
+            has_lent_slot=is_lent and self._reports_loan and not is_over,
             is_over=is_over,
         )
         path = path_of("jobs", job.job_id, "waits")
@@ -76,6 +77,11 @@ class _WaitReports:
                 await self._report()
             except Unavailable:
                 pass
+            except ValidationError:
+                if loan is None or not self._reports_loan:
+                    return
+                self._reports_loan = False  # A node of the last release lacks the field.
+                continue
             except QuorateError as error:
                 if not (isinstance(error, Conflict) and error.code in REFUSALS):
                     return  # The attempt has ended.

@@ -323,14 +323,14 @@ class StepRequest(_WorkflowJob, forbid_unknown_fields=True, gc=False, kw_only=Tr
         ),
     ] = None
     on_workflow_failure: Annotated[
-        bool,
+        bool | UnsetType,
         Meta(
             description="Makes the step the workflow's failure handler. It runs once if the "
             "workflow fails, after all other steps and before the undos. In its payload, "
             '`{"$failures": true}` stands for the outcomes of the failed steps by id. The default '
             "payload has them in the field `failures`."
         ),
-    ] = False
+    ] = UNSET
 
 
 class WorkflowRequest(Request):

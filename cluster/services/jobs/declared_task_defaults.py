@@ -471,7 +471,8 @@ def _add_keys_from_payload(
 def _declared_options(variant: DeclaredVariant, prefix: str = "") -> dict[str, Any]:
     """Returns the declared options of a variant by name, except its queue. Do not change the
     result."""
-    options = {name: value for name, value in asdict(variant.options).items() if value is not None}
+    fields = asdict(variant.options)
+    options = {name: value for name, value in fields.items() if value not in (None, UNSET)}
     for name in ("queue", *NO_JOB_OPTIONS):
         options.pop(name, None)
     return options | _prefixed(variant.options, prefix) if prefix else options

@@ -178,6 +178,8 @@ def omissions_after_change(
 def changed_options(view: ScheduleView, request: wire.ScheduleRequest) -> set[str]:
     """Returns the options in which a request differs from the stored schedule."""
     stored = explicit_request(view)
+    if request.progress_timeout_seconds is None:
+        request = replace(request, progress_timeout_seconds=UNSET)
     names = {name for name in OPTIONS if getattr(request, name) != getattr(stored, name)}
     own_tags = [
         [tag for tag in each.tags or () if not tag.startswith(ORIGIN_TAGS)]

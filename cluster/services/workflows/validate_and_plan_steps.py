@@ -337,7 +337,7 @@ def _plan(
         on_failure=callback_of(request.on_failure, "/on_failure", settings),
         handles_failure=request.handles_failure,
         teardown_of=_setups(request, index_by_id, ancestors),
-        on_workflow_failure=request.on_workflow_failure,
+        on_workflow_failure=bool(request.on_workflow_failure),
     )
 
 

@@ -240,11 +240,12 @@ LockNames = Annotated[
 class CommonOptions(Struct, forbid_unknown_fields=True, gc=False, kw_only=True):
     """The options of every request that defines jobs, and of a task's defaults."""
 
+    # Most subclasses encode their defaults, so the default of a new field must be UNSET.
     retry: RetryRequest | None = None
     timeout_seconds: Timeout | None = None
     queue_timeout_seconds: QueueTimeout | None = None
     total_timeout_seconds: TotalTimeout | None = None
-    progress_timeout_seconds: ProgressTimeout | None = None
+    progress_timeout_seconds: ProgressTimeout | UnsetType | None = UNSET
     tags: Tags | None = None
     keys: Keys | None = None
     costs: Costs | None = None
