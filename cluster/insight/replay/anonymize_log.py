@@ -11,7 +11,7 @@ import re
 import secrets
 from collections.abc import Callable, Iterable
 from functools import cache
-from itertools import chain, product
+from itertools import chain, product, starmap
 from typing import Any
 
 import msgspec
@@ -23,10 +23,14 @@ from cluster.machine.stored.audit.commands import NoteAct, Signed
 from cluster.machine.stored.audit.rows import Entry
 from cluster.machine.stored.cells.commands import CopyDirectory
 from cluster.machine.stored.jobs.commands import ChangeJob, Remade
+from cluster.machine.stored.jobs.requirements import RESOURCE_PREFIX, amount_of
 from cluster.machine.stored.jobs.storage.snapshot_columns import NUMBER_FIELDS, split_payloads
 from cluster.machine.stored.jobs.tables.keys import PageEntry
 from cluster.machine.stored.limits.rows import LimitSubject
 from cluster.machine.stored.tenants.commands import CopyTenants, SetPayloadKey, SetQuotas
+from cluster.machine.stored.workers.capability_labels import TYPES_LABEL
+from cluster.machine.stored.workers.rows import WorkerSpec
+from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.parsing.encoded_attributes import creator_tags, split_creator
 
 # Fields that stay unmasked, because they hold settings that the state machine or a reader needs.
@@ -35,13 +39,13 @@ UNMASKED_FIELDS = {
     "gap", "kind", "lane", "missed", "names", "on", "on_holiday", "outcome", "outside", "overlap",
     "protocol", "queue", "queues", "release", "releases", "repeat", "role", "schedule_id",
     "schedule_ids", "scope", "signal", "status", "sticky_by", "strategy", "tasks", "timezone",
-    "watch", "period",
+    "watch", "period", "served",
 }  # fmt: skip
 # Types whose `name` is that of a queue, a task, a kind of key or a calendar, and stays unmasked.
 UNMASKED_NAME_TYPES = (
     "Breaker", "CalendarEntry", "Control", "DeleteCalendar", "JobKey", "JobSpec", "Limit", "Owed",
     "PutCalendar", "SetBreaker", "SetControl", "SetLimit", "LoweredLimit", "LimitScope",
-    "AccountSpending",
+    "AccountSpending", "KeyChange",
 )  # fmt: skip
 UNMASKED_TYPE_FIELDS = {("CorrectCost", "key"), ("ScheduleEntry", "id")} | {
     *((kind, "name") for kind in UNMASKED_NAME_TYPES),
@@ -58,6 +62,8 @@ UNMASKED_TYPE_FIELDS = {("CorrectCost", "key"), ("ScheduleEntry", "id")} | {
     ("PutOpenSchedule", "reason"),
     ("PutPipelineSchedule", "reason"),
 }
+# The reducers look up these labels of workers by name.
+UNMASKED_LABELS = (VERSION_LABEL, TYPES_LABEL)
 NUMERIC_FIELDS = {
     *NUMBER_FIELDS,
     ("MixedGroup", "priorities"),
@@ -117,6 +123,8 @@ class Pseudonymizer:
         queue's, is masked."""
         self.tenants = set(tenants)
         self.version_of: Callable[[int, int], int] = lambda job_id, version: version
+        self.checksums_of: Callable[[Struct], dict[str, str]] = lambda command: {}
+        self._checksums: dict[str, str] = {}  # of the last command with a repair decision
         self._key = secrets.token_bytes(32)
         self._short_pseudonyms: dict[bytes, bytes] = {}
         self._used_pseudonyms: set[bytes] = set()
@@ -145,6 +153,10 @@ class Pseudonymizer:
         return self._last_masked[1]
 
     def text(self, value: str) -> str:
+        if value in UNMASKED_LABELS:
+            return value
+        if (checksum := self._checksums.get(value)) is not None:
+            return checksum
         if creator := split_creator((value,))[1]:  # a tag that names a job's submitter
             return creator_tags(self.text(creator))[0]
         # a tag with a job's template and version
@@ -244,6 +256,8 @@ class Pseudonymizer:
         if isinstance(row, PageEntry):
             return row.mapped(self.of)
         kind = type(row).__name__
+        if getattr(row, "decision", None) or getattr(row, "decisions", None):
+            self._checksums = self.checksums_of(row)
         changed: dict[str, Any] = {}
         for name in _variable_fields(type(row)):
             value = getattr(row, name)
@@ -264,11 +278,19 @@ class Pseudonymizer:
                 "before": self._mask_audit_value(row.before),
                 "after": self._mask_audit_value(row.after),
             }
+        if isinstance(row, WorkerSpec):
+            changed["labels"] = dict(starmap(self._mask_label, row.labels.items()))
         if isinstance(row, Remade):
             changed["before"] = self.version_of(row.job_id, row.before)
         if isinstance(row, ChangeJob):
             changed["expected_version"] = self.version_of(row.job_id, row.expected_version)
         return msgspec.structs.replace(row, **changed)
+
+    def _mask_label(self, name: str, value: str) -> tuple[str, str]:
+        """Keeps the amount of a resource, and masks its name as in the jobs that need it."""
+        if name.startswith(RESOURCE_PREFIX) and amount_of(value):
+            return RESOURCE_PREFIX + self.text(name.removeprefix(RESOURCE_PREFIX)), value
+        return self.text(name), self.text(value)
 
     def _mask_target(self, target: str) -> str:
         kind = next((each for each in UNMASKED_TARGET_PREFIXES if target.startswith(each)), None)

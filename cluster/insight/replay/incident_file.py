@@ -9,6 +9,7 @@ import io
 import tarfile
 from collections import Counter
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,7 @@ from cluster.startup.consensus_settings import release
 from .anonymize_log import Pseudonymizer
 from .bisect import TimeRange
 from .condition_language import ConditionError, parse_condition
+from .masked_checksums import masked_checksums
 from .recorded_log import AppliedEntry, RecordedLog, StartingState, replay
 
 METADATA_FILE = "incident.json"
@@ -111,6 +113,7 @@ class MaskedState:
         self.chunks = [*snapshot.map_records(snapshot.dump(source), masks.of)]
         self.state = snapshot.load(self.chunks)
         masks.version_of = self._version
+        masks.checksums_of = partial(masked_checksums, source, self.state)
 
     def masked(self, batch: Batch) -> Batch:
         """Returns the masked form of a batch that is about to be applied to the original."""

@@ -44,7 +44,7 @@ def shape(value: Any) -> Any:
 
 @pytest.mark.extended
 @pytest.mark.matrix(1)
-@pytest.mark.parametrize("name", ["level-8", "v9", "v10", "v11"])
+@pytest.mark.parametrize("name", ["level-8", "v9", "v10", "v11", "v19"])
 @pytest.mark.parametrize("begin", [0, 20])
 def test_what_commands_answer_stays_the_same(name: str, begin: int) -> None:
     for batches in lives(name):
