@@ -195,10 +195,21 @@ def _split(arguments: list[str]) -> tuple[list[str], list[str]]:
     `backup restore`."""
     if arguments[:1] == ["node"]:
         return arguments[:1], arguments[1:]
-    if "--" not in arguments or arguments[:2] != ["backup", "restore"]:
+    if "--" not in arguments:
         return arguments, []
     at = arguments.index("--")
+    if _without_global_options(arguments[:at])[:2] != ["backup", "restore"]:
+        return arguments, []
     return arguments[:at], arguments[at + 1 :]
+
+
+def _without_global_options(arguments: list[str]) -> list[str]:
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
+    add_global_options(parser)
+    try:
+        return parser.parse_known_args(arguments)[1]
+    except argparse.ArgumentError:  # The command's own parser reports it.
+        return arguments
 
 
 def _require_text(arguments: list[str]) -> None:

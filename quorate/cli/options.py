@@ -23,6 +23,7 @@ lazy from ..clients.transport import Consistency
 lazy from ..wire.parsing.sizes import parse_size
 lazy from ..wire.parsing.text_encodings import decode_text
 lazy from .help_layout import add_help, add_usage
+lazy from .older_nodes import naming_older_nodes
 lazy from .suggestions import unknown_command, unknown_flag
 
 LEVELS: tuple[Consistency, ...] = ("stale", "leader", "linearizable")
@@ -333,7 +334,7 @@ def with_client[T](args: argparse.Namespace, work: Callable[[Client], Coroutine[
 
     async def main() -> T:
         async with client_from(args) as client:
-            return await work(client)
+            return await naming_older_nodes(client, work(client))
 
     return asyncio.run(main())
 
@@ -347,7 +348,7 @@ def with_blocking_client[T](
     client = client_from(args)
     runner = BlockingRunner(client)
     try:
-        return runner.call(work(client))
+        return runner.call(naming_older_nodes(client, work(client)))
     finally:
         runner.stop()
 
