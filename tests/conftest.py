@@ -78,10 +78,18 @@ def wide_plain_terminal() -> Iterator[None]:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems() -> None:
+def pytest_collection_modifyitems(config: pytest.Config) -> None:
     """Makes Hypothesis try the same examples in every run with the profile "ci". Even with a fixed
-    seed, it would parse all imported modules and mix in their constants."""
-    if (hypothesis := sys.modules.get("hypothesis")) and hypothesis.settings().derandomize:
+    seed, it would parse all imported modules and mix in their constants.
+
+    After a failure, Hypothesis would run git to find the project's folder. A hermetic test would
+    then report that process instead of its own failure."""
+    if hypothesis := sys.modules.get("hypothesis"):
+        with suppress(ImportError):  # Hypothesis may change these internals.
+            from hypothesis.internal import branches
+
+            branches._git_repo_root = lambda: config.rootpath  # type: ignore[assignment]
+    if hypothesis and hypothesis.settings().derandomize:
         with suppress(ImportError):  # Hypothesis may change these internals.
             from hypothesis.internal.conjecture import providers
             from hypothesis.internal.constants_ast import Constants

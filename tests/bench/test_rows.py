@@ -5,6 +5,7 @@ results, and have the figures that its target and the manual's page read.
 """
 
 import importlib
+import shutil
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -123,8 +124,9 @@ async def test_a_row_gives_its_results_with_the_right_outcome(
 
     assert [result.line() for result in results if not result.holds] == []
     assert [result.row for result in results] == run.results.split()
-    if row in report.TARGETS:
-        assert f"\n| {row} | " in report.verdicts(results)
+    lacks_browser = row == "P13" and not shutil.which("chromium")  # Its target needs a page's cost.
+    has_verdict = f"\n| {row} | " in report.verdicts(results)
+    assert has_verdict == (row in report.TARGETS and not lacks_browser)
     assert (row in report.page_figures(results)) == (row in report.WORDING)
 
 

@@ -106,11 +106,14 @@ FILLED_BY: dict[str, list[Filling]] = {
         Filling(
             route,
             {
-                f"{MACHINE}.stored.mailboxes.tables.BYTES_MAX": 650 * LIMIT,
-                f"{MACHINE}.stored.mailboxes.tables.BYTES_SHARE": 650 * SHARE,
+                f"{MACHINE}.stored.mailboxes.tables.BYTES_MAX": size * LIMIT,
+                f"{MACHINE}.stored.mailboxes.tables.BYTES_SHARE": size * SHARE,
             },
         )
-        for route in ("POST /v1/jobs/{job_id}/messages", "POST /v1/messages")
+        for route, size in (
+            ("POST /v1/jobs/{job_id}/messages", 650),
+            ("POST /v1/messages", 1_700),  # The message also stores its sender's job.
+        )
     ],
     "events": [
         Filling(

@@ -304,14 +304,22 @@ def test_leader_and_follower_agree_with_the_state(
         assert taken_apart(follower) == sorted(leader.ready_ids())
         assert taken_apart(leader.ready) == sorted(leader.ready_ids())
     in_order = leader.take()
-    assert [key(job) for job in in_order] == sorted(key(job) for job in in_order)
+    priorities = [key(job)[0] for job in in_order]
+    assert priorities == sorted(priorities)
+    assert keys_by_queue(in_order) == keys_by_queue(sorted(in_order, key=key))
     rebuilt = ReadyQueues()
     rebuilt.rebuild(leader.state)
     for other in (follower, rebuilt):
         found = Taker(other, leader.state).take(1_000, *EVERYTHING)
         # Jobs of the same millisecond may be ordered by arrival or by id.
-        assert [key(job) for job in found] == [key(job) for job in in_order]
+        assert keys_by_queue(found) == keys_by_queue(in_order)
+        assert [key(job)[0] for job in found] == priorities
         assert {job.id for job in found} == {job.id for job in in_order}
+
+
+def keys_by_queue(jobs: list[Job]) -> list[list[tuple[int, int]]]:
+    """Queues take turns within a priority, so the due time orders only the jobs of one queue."""
+    return [[key(job) for job in jobs if job.spec_row.spec.queue == queue] for queue in QUEUES]
 
 
 def taken_apart(ready: ReadyQueues) -> list[int]:
