@@ -3454,7 +3454,6 @@ export interface components {
             queue_timeout_seconds?: number | null;
             /** @default null */
             total_timeout_seconds?: number | null;
-            /** @default null */
             progress_timeout_seconds?: number | null;
             /** @default null */
             tags?: string[] | null;
@@ -3582,7 +3581,6 @@ export interface components {
             queue_timeout_seconds?: number | null;
             /** @default null */
             total_timeout_seconds?: number | null;
-            /** @default null */
             progress_timeout_seconds?: number | null;
             /** @default null */
             tags?: string[] | null;
@@ -3666,7 +3664,6 @@ export interface components {
             queue_timeout_seconds?: number | null;
             /** @default null */
             total_timeout_seconds?: number | null;
-            /** @default null */
             progress_timeout_seconds?: number | null;
             /** @default null */
             tags?: string[] | null;
@@ -5181,7 +5178,6 @@ export interface components {
             queue_timeout_seconds?: number | null;
             /** @default null */
             total_timeout_seconds?: number | null;
-            /** @default null */
             progress_timeout_seconds?: number | null;
             /** @default null */
             tags?: string[] | null;
@@ -5439,7 +5435,6 @@ export interface components {
             queue_timeout_seconds?: number | null;
             /** @default null */
             total_timeout_seconds?: number | null;
-            /** @default null */
             progress_timeout_seconds?: number | null;
             /** @default null */
             tags?: string[] | null;
@@ -6735,7 +6730,6 @@ export interface components {
             queue_timeout_seconds?: number | null;
             /** @default null */
             total_timeout_seconds?: number | null;
-            /** @default null */
             progress_timeout_seconds?: number | null;
             /** @default null */
             tags?: string[] | null;
@@ -6814,10 +6808,7 @@ export interface components {
              * @default null
              */
             teardown_of?: string[] | null;
-            /**
-             * @description Makes the step the workflow's failure handler. It runs once if the workflow fails, after all other steps and before the undos. In its payload, `{"$failures": true}` stands for the outcomes of the failed steps by id. The default payload has them in the field `failures`.
-             * @default false
-             */
+            /** @description Makes the step the workflow's failure handler. It runs once if the workflow fails, after all other steps and before the undos. In its payload, `{"$failures": true}` stands for the outcomes of the failed steps by id. The default payload has them in the field `failures`. */
             on_workflow_failure?: boolean;
         };
         /**
@@ -6885,7 +6876,6 @@ export interface components {
             queue_timeout_seconds?: number | null;
             /** @default null */
             total_timeout_seconds?: number | null;
-            /** @default null */
             progress_timeout_seconds?: number | null;
             /** @default null */
             tags?: string[] | null;
@@ -7737,7 +7727,6 @@ export interface components {
             queue_timeout_seconds?: number | null;
             /** @default null */
             total_timeout_seconds?: number | null;
-            /** @default null */
             progress_timeout_seconds?: number | null;
             /** @default null */
             tags?: string[] | null;
@@ -10398,7 +10387,6 @@ export interface components {
             queue_timeout_seconds?: number | null;
             /** @default null */
             total_timeout_seconds?: number | null;
-            /** @default null */
             progress_timeout_seconds?: number | null;
             /** @default null */
             tags?: string[] | null;
