@@ -36,6 +36,7 @@ logger = logging.getLogger("quorate")
 
 
 STARS = b'"**********"'
+_SECRET_REPR = re.compile(r"\w\(b?'\*{10}'\)")  # as in SecretStr('**********')
 _CONSTRAINT_MODULES = ("annotated_types", "pydantic._internal._fields")  # of their base classes
 _PATH = re.compile(r" - at `(\$[^`]*)`$")
 _encode = msgspec.json.Encoder().encode
@@ -118,7 +119,8 @@ def dump_model(model: Any, *, round_trip: bool = False) -> tuple[Any, bytes]:
     else:
         fields = model.model_dump(mode="json")
     text = _encode(fields)
-    if text.find(STARS) >= 0:  # It is much faster than `in`.
+    has_stars = text.find(STARS) >= 0  # It is much faster than `in`.
+    if has_stars and _SECRET_REPR.search(repr(model.model_dump(mode="python"))):
         _warn_of_masked_secret(cls.__name__)
     return fields, text
 

@@ -397,10 +397,10 @@ class Runner(AttemptTasks):
             names = {run.definition.name for run in self.running.values()}
             for timer in filter(None, [run.progress_timer for run in self.running.values()]):
                 timer.excuse(blocked_seconds)
-            suspects = ", ".join(["a job that has ended", "a busy host", *sorted(names)])
+            suspects = ", ".join(["a job that has ended", *sorted(names)])
             logger.warning(
-                "the event loop was blocked for %.1f s by %s. Put blocking code in a "
-                "plain function (def). If it holds the GIL, declare the task with "
+                "the event loop was blocked for %.1f s by %s, or the host is busy. Put blocking "
+                "code in a plain function (def). If it holds the GIL, declare the task with "
                 'kind="process"',
                 blocked_seconds,
                 self._blocking_task_name or f"one of: {suspects}",

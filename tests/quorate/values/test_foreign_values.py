@@ -224,6 +224,14 @@ def test_a_masked_pydantic_secret_is_logged_once(caplog: pytest.LogCaptureFixtur
     assert message.startswith("Login has a SecretStr")
 
 
+def test_asterisks_in_a_string_are_not_taken_for_a_secret(caplog: pytest.LogCaptureFixture) -> None:
+    class Payment(pydantic.BaseModel):
+        card: str
+
+    assert payloads.encode_payload([Payment(card="*" * 10)]) == b'[{"card":"**********"}]'
+    assert caplog.messages == []
+
+
 @pytest.mark.slow
 async def test_a_result_comes_back_as_it_was() -> None:
     app = Scheduler("http://127.0.0.1:1", name="shop")
