@@ -9,16 +9,16 @@ import { inspect } from "node:util";
 /** Shorter parts of a secret are not searched for. */
 export const PART_LENGTH_MIN = 8;
 
-const PASSWORD_NAME = "(?:pass(?:word|wd|phrase)?|pwd|secret|token|(?:api|secret).?key)s?";
+const PASSWORD_NAME = "(?:pass(?:word|wd|phrase)?|pwd|secret|token|(?:api|private|secret(?:.?access)?).?key)s?";
 const PASSWORD_FIELD = new RegExp(`${PASSWORD_NAME}$`, "i");
 const PASSWORD_SETTING = new RegExp(String.raw`${PASSWORD_NAME} *[=:] *('[^']*'|"[^"]*"|[^\s;&]+)`, "gi");
 const URL_PASSWORD = /:\/\/[^\s/:@"]*:([^\s/@"]+)@/g;
-// A URL's user and host count as a separator, so they are never taken for a credential.
+// A key may contain `/` and `@`, but they also delimit a key in a URL. So both splits count.
 const SEPARATOR = /:\/\/[^\s/?;,]*\/?|\\n|[\s;&=?,:"']/;
+const URL_SEPARATOR = /\\n|[\s;&=?,:"'/@]/;
 const HOST = /^[a-z0-9.@-]+\.[a-z]{2,}$/;
 const WORD_OR_NUMBER = /^(([A-Z]{0,15}|[a-z]{0,15}([A-Z][a-z]{2,15})*)\d{0,2}|\d{0,12})$/;
 const COMMON_VALUE = /^([A-Za-z][a-z]{0,11}|[A-Z]{0,12}|\d{0,12})$/;
-const ID_SETTING = /(\w+(?:_id|_ID|Id))"? *[=:] *"?([^\s;&,"]+)/g;
 const ENTITIES: Record<string, string> = { "&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "'": "&#x27;" };
 
 export function inJson(text: string): string {
@@ -32,11 +32,9 @@ export function fragmentsOf(secret: string): string[] {
   return texts.flatMap((text) => [text, ...text.split(/\r?\n|\\n/)]);
 }
 
-/** Returns the secret's passwords, and its parts that do not read like a name. */
-export function credentialsIn(secret: string): string[] {
-  const fields = jsonStringsIn(secret);
-  if (!fields.length) fields.push(["", secret]);
-  const passwords = fields.flatMap(([name, value]) => [
+/** Returns the passwords of the secret's URLs, and the values that are named as credentials. */
+export function passwordsIn(secret: string): string[] {
+  const passwords = fieldsOf(secret).flatMap(([name, value]) => [
     ...(PASSWORD_FIELD.test(name) ? [value.trim()] : []),
     ...Array.from(value.matchAll(URL_PASSWORD), (match) => match[1]!),
     ...Array.from(value.matchAll(PASSWORD_SETTING), (match) => match[1]!.replace(/^['"]+|['"]+$/g, "")),
@@ -45,18 +43,18 @@ export function credentialsIn(secret: string): string[] {
   const isAlsoAName = (password: string) =>
     readsLikeAName(password) &&
     secret.split(password).length - 1 > passwords.filter((each) => each === password).length;
-  const parts = fields.flatMap(([, value]) => value.split(SEPARATOR));
-  const credentials = [
-    ...passwords.filter((password) => !isAlsoAName(password)),
-    ...parts.filter((part) => !readsLikeAName(part)),
-  ];
-  return credentials.flatMap((credential) => [credential, unescape(credential)]);
+  return passwords.filter((password) => !isAlsoAName(password)).flatMap((password) => [password, unescape(password)]);
 }
 
-/** Whether other data may have this part of the secret by chance: it is one word, a number or an id. */
-export function isCommon(part: string, secret: string): boolean {
-  const isId = ([, name, value]: RegExpExecArray) => value === part && !/secret|session|token/i.test(name!);
-  return COMMON_VALUE.test(part) || secret.matchAll(ID_SETTING).some(isId);
+/** Returns the parts that do not read like a name. They include public ids, so data may contain them. */
+export function generatedPartsOf(secret: string): string[] {
+  const parts = fieldsOf(secret).flatMap(([, value]) => [...value.split(SEPARATOR), ...value.split(URL_SEPARATOR)]);
+  return parts.filter((part) => !readsLikeAName(part)).flatMap((part) => [part, unescape(part)]);
+}
+
+/** Whether other data may have this part of a secret by chance: it is one word or a number. */
+export function isCommon(part: string): boolean {
+  return COMMON_VALUE.test(part);
 }
 
 /** Returns the encodings of these texts, longest first. */
@@ -70,6 +68,11 @@ export function formsOf(texts: string[]): string[] {
 
 function readsLikeAName(text: string): boolean {
   return HOST.test(text) || text.split(/[^A-Za-z0-9]+/).every((word) => WORD_OR_NUMBER.test(word));
+}
+
+function fieldsOf(secret: string): [name: string, value: string][] {
+  const fields = jsonStringsIn(secret);
+  return fields.length ? fields : [["", secret]];
 }
 
 /** Returns the strings of a JSON secret, each after the name of its field. */

@@ -3,12 +3,21 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
 import { PayloadInvalid } from "./errors.ts";
 import { decode, isObject } from "./json.ts";
-import { credentialsIn, formsOf, fragmentsOf, inJson, isCommon, PART_LENGTH_MIN } from "./secret-forms.ts";
+import {
+  formsOf,
+  fragmentsOf,
+  generatedPartsOf,
+  inJson,
+  isCommon,
+  PART_LENGTH_MIN,
+  passwordsIn,
+} from "./secret-forms.ts";
 
 // The authors of a payload's data do not know the marker, so they cannot forge a reference.
 const MARKER = randomUUID();
 const PLACEHOLDER = new RegExp(String.raw`\{secret:([\w-]+):${MARKER}\}([\w-]?)`, "g");
 const REFERENCE = /secret:(?:\\?\/){2}([\w-]{1,100})/g;
+const ELLIPSIS = /(\.{3,}|…)/;
 const HIDDEN = "(hidden)";
 const TRUNCATED_LENGTH_MIN = 16; // Data may contain a shorter start or end of a credential.
 
@@ -72,7 +81,7 @@ function hideTruncated(text: string, form: string, lengthMin: number): string {
 /** The secrets of one attempt. Text for people is masked. Data that code will read again is refused instead. */
 export class Secrets {
   readonly #values: Map<string, string>;
-  /** Hosts and other names in a secret are masked, but they are ordinary data. */
+  /** Hosts, ids and other parts of a secret are masked, but they are ordinary data. */
   readonly #masked: string[];
   readonly #refused: string[];
   readonly #refusedInResults: string[];
@@ -81,12 +90,15 @@ export class Secrets {
   constructor(values: Record<string, string> = {}) {
     this.#values = new Map(Object.entries(values));
     const secrets = Object.values(values);
-    const sensitiveParts = (value: string) => [value.trim(), ...credentialsIn(value)];
-    const uncommon = (value: string, parts: string[]) => parts.filter((part) => !isCommon(part, value));
-    this.#masked = formsOf([...secrets.flatMap(fragmentsOf), ...secrets.flatMap(sensitiveParts)]);
-    this.#refused = formsOf(secrets.flatMap((value) => uncommon(value, sensitiveParts(value))));
-    this.#refusedInResults = formsOf(secrets.flatMap(sensitiveParts));
-    this.#credentials = [...new Set(secrets.flatMap((value) => uncommon(value, credentialsIn(value))))];
+    const whole = secrets.map((value) => value.trim());
+    const passwords = secrets.flatMap(passwordsIn);
+    const sensitive = [...whole, ...passwords];
+    // A secret that is a single key counts even if it is truncated. The start of a URL does not.
+    const keys = whole.filter((value) => generatedPartsOf(value).includes(value));
+    this.#masked = formsOf([...sensitive, ...secrets.flatMap(fragmentsOf), ...secrets.flatMap(generatedPartsOf)]);
+    this.#refused = formsOf(sensitive.filter((part) => !isCommon(part)));
+    this.#refusedInResults = formsOf(sensitive);
+    this.#credentials = [...keys, ...passwords].filter((part) => !isCommon(part));
   }
 
   resolve(payload: unknown): unknown {
@@ -109,8 +121,9 @@ export class Secrets {
 
   mask(text: string): string {
     for (const form of this.#masked) text = text.replaceAll(form, HIDDEN);
-    for (const form of this.#masked) text = hideTruncated(text, form, PART_LENGTH_MIN);
-    return text;
+    const hideAtEnds = (piece: string) =>
+      this.#masked.reduce((shown, form) => hideTruncated(shown, form, PART_LENGTH_MIN), piece);
+    return text.split(ELLIPSIS).map(hideAtEnds).join("");
   }
 
   /** Masks the strings of decoded JSON. */

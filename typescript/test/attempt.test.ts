@@ -45,7 +45,7 @@ for (const { name, secret: value, text, masked, refused } of cases) {
     const check = () => secrets.requireNone(JSON.stringify({ list: [text] }), "It");
     if (refused) assert.throws(check, PayloadInvalid);
     else check();
-    assert.equal(secrets.mask(text) !== text, masked ?? refused);
+    assert.equal(secrets.mask(text) !== text, masked);
   });
 }
 

@@ -12,7 +12,12 @@ from typing import Any
 from msgspec import DecodeError, json
 
 from ...clients.payloads import encode_payload, encode_result
-from ...clients.texts.secret_masking import CredentialMask, SecretMask, UncommonCredentialMask
+from ...clients.texts.secret_masking import (
+    CredentialMask,
+    OutputMask,
+    SecretMask,
+    UncommonCredentialMask,
+)
 from ...errors import NonRetryable, PayloadInvalid
 from .checkpoints import CheckpointRefused
 lazy from ..context import Context
@@ -64,7 +69,7 @@ class JobSecrets:
 
     def masked(self, text: bytes) -> bytes:
         """Returns the JSON with the secrets and their fragments hidden."""
-        return SecretMask(self._values).json(text)
+        return OutputMask(self._values).json(text)
 
 
 def _refuse_masked(mask: SecretMask, text: bytes, noun: str, refusal: type[NonRetryable]) -> None:

@@ -3,21 +3,25 @@
 Proxy passwords and presigned URLs would otherwise end up in errors and logs, which many people can
 read.
 
-Stored data is searched only for these texts, if they have at least 8 characters:
+A false match is harmless in a log or an error, so `SecretMask` also hides each part of a secret
+that looks generated. In data, a false match would stop a job or change a value, and a public id
+looks generated too. So `CredentialMask` finds only these texts, if they have at least 8 characters:
 
 * the whole secret;
 * a password: that of a URL, or the value of a field whose name ends with `password`, `passwd`,
-  `passphrase`, `pass`, `pwd`, `secret`, `token`, `api_key` or `secret_key`;
-* any part that does not read like a name. White space, quotes and `; & = ? , :` separate parts.
+  `passphrase`, `pass`, `pwd`, `secret`, `token`, `api_key`, `secret_key`, `secret_access_key` or
+  `private_key`.
 
-A text reads like a name if it is a host name or mail address in lower case, or has only words and
-numbers. A word has up to 15 letters and may end with two digits. A number has up to 12 digits.
+A part looks generated unless it reads like a name: a host name or mail address in lower case, or
+only words and numbers. A word has up to 15 letters and may end with two digits. A number has up to
+12 digits.
 """
 
 import json
 import re
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import filterfalse
 from typing import Any
 from urllib.parse import quote, quote_plus, unquote
 
@@ -71,7 +75,8 @@ class SecretMask:
                 self._add_pattern(form)
 
     def _forms_of(self, secret: str) -> Iterator[str]:
-        return forms_of(secret)
+        for text in {*_fragments_of(secret), *_passwords_in(secret), *_generated_parts_of(secret)}:
+            yield from _forms_with_lines(text)
 
     def _add_pattern(self, form: str) -> None:
         prefix, suffix = form[:FRAGMENT_CHARACTERS], form[-FRAGMENT_CHARACTERS:]
@@ -139,6 +144,10 @@ class SecretMask:
         return value
 
     def _hide_partial_secrets(self, text: str) -> str:
+        """Hides a secret that is cut off by an end of `text` or by an ellipsis."""
+        return "".join(map(self._hide_at_ends, _ELLIPSIS.split(text)))
+
+    def _hide_at_ends(self, text: str) -> str:
         """Hides a partial secret at either end of `text`, which may have been truncated."""
         size = FRAGMENT_CHARACTERS
         for at in range(max(len(text) - self._max_length, 0), len(text) - size + 1):
@@ -153,13 +162,29 @@ class SecretMask:
         return text
 
 
+class OutputMask(SecretMask):
+    """Masks another program's output, which code may read. Unlike `SecretMask`, it keeps the parts
+    that only look generated, and a password that is one word or number."""
+
+    def _forms_of(self, secret: str) -> Iterator[str]:
+        passwords = filterfalse(_COMMON_VALUE.fullmatch, _passwords_in(secret))
+        for text in {*_fragments_of(secret), *passwords}:
+            yield from _forms_with_lines(text)
+
+    def _hide_partial_secrets(self, text: str) -> str:
+        return self._hide_at_ends(text)
+
+
 class CredentialMask(SecretMask):
-    """Hides only whole secrets and the credentials in them, but no fragment that ordinary data may
-    contain too, such as a host or a database's name."""
+    """Hides only whole secrets and the passwords in them, but no part that ordinary data may
+    contain too, such as a host or an account's id."""
 
     def __init__(self, secrets: Sequence[str]) -> None:
-        self._credentials = {each for secret in secrets for each in _credentials_in(secret)}
-        super().__init__([*(secret.strip() for secret in secrets), *self._credentials])
+        whole = [secret.strip() for secret in secrets]
+        self._credentials = {each for secret in secrets for each in _passwords_in(secret)}
+        # A secret that is a single key counts even if it is truncated. The start of a URL does not.
+        self._credentials.update(each for each in whole if each in _generated_parts_of(each))
+        super().__init__([*whole, *self._credentials])
 
     def _forms_of(self, secret: str) -> Iterator[str]:
         for variant in {secret, secret.replace("\\n", "\n")}:
@@ -184,17 +209,14 @@ class CredentialMask(SecretMask):
 
 class UncommonCredentialMask(CredentialMask):
     """Like `CredentialMask`, but a credential that is one word or number, such as `password`, may
-    be a coincidence. It is hidden only if it is a whole secret, and is all of a value. The ids in
-    a secret, such as `access_key_id`, are not hidden, because URLs and resource names have them."""
+    be a coincidence. It is hidden only if it is a whole secret, and is all of a value."""
 
     def __init__(self, secrets: Sequence[str]) -> None:
         self._whole = {each for each in map(str.strip, secrets) if len(each) >= FRAGMENT_CHARACTERS}
-        self._ids = {each for secret in secrets for each in _ids_in(secret)}
         super().__init__(secrets)
-        self._credentials -= self._ids
 
     def _forms_of(self, secret: str) -> Iterator[str]:
-        if not (_COMMON_VALUE.fullmatch(secret) or secret in self._ids):
+        if not _COMMON_VALUE.fullmatch(secret):
             yield from super()._forms_of(secret)
 
     def _masked_value(self, value: Any) -> Any:
@@ -214,59 +236,63 @@ PLAIN_FIELDS = ("type",)  # such as "service_account"
 
 _ESCAPE = re.compile(r"\\(?:u([0-9a-f]{4})|.)")
 _URL_PASSWORD = re.compile(r'://[^\s/:@"]*:([^\s/@"]+)@')
-_PASSWORD_NAME = r"(?i)(?:pass(?:word|wd|phrase)?|pwd|secret|token|(?:api|secret).?key)s?"
+_PASSWORD_NAME = (
+    r"(?i)(?:pass(?:word|wd|phrase)?|pwd|secret|token|(?:api|private|secret(?:.?access)?).?key)s?"
+)
 _PASSWORD_FIELD = re.compile(_PASSWORD_NAME + "$")
 _PASSWORD_SETTING = re.compile(_PASSWORD_NAME + r""" *[=:] *('[^']*'|"[^"]*"|[^\s;&]+)""")
-# A URL's user and host count as a separator, so they are never taken for a credential.
+# A key may contain `/` and `@`, but they also delimit a key in a URL. So both splits count.
 _SEPARATOR = re.compile(r"""://[^\s/?;,]*/?|\\n|[\s;&=?,:"']""")
+_URL_SEPARATOR = re.compile(r"""\\n|[\s;&=?,:"'/@]""")
+_ELLIPSIS = re.compile(r"(\.{3,}|…)")
 _HOST = re.compile(r"[a-z0-9.@-]+\.[a-z]{2,}")
 _WORD_OR_NUMBER = re.compile(r"([A-Z]{,15}|[a-z]{,15}([A-Z][a-z]{2,15})*)\d{,2}|\d{,12}")
 _COMMON_VALUE = re.compile(r"[A-Za-z][a-z]{,11}|[A-Z]{,12}|\d{,12}")
-_ID_SETTING = re.compile(r"""(\w+(?:_id|_ID|Id))"? *[=:] *"?([^\s;&,"]+)""")
-_CREDENTIAL_ID = re.compile("(?i)secret|session|token")
 _MARKUP = re.compile("[<>&]")
 _MARKUP_AND_MORE = re.compile(r"""\\"|[<>&'+`]""")
 
 
-def forms_of(secret: str) -> Iterator[str]:
-    """Yields the strings to mask for a secret, possibly with duplicates. Each has at least
+def _fragments_of(secret: str) -> list[str]:
+    """Returns the secret, and the strings of a JSON secret other than its URLs."""
+    return [secret, *(value for _, value in _json_strings_in(secret) if "://" not in value)]
+
+
+def _forms_with_lines(text: str) -> Iterator[str]:
+    """Yields the encodings of `text` and of its lines, possibly with duplicates. Each has at least
     FRAGMENT_CHARACTERS characters."""
-    values = (value for _, value in _json_strings_in(secret) if "://" not in value)
-    for text in (secret, *values):
-        for variant in {
-            text,
-            text.replace("\\n", "\n"),
-        }:  # Environment variables often hold escaped line breaks.
-            lines = variant.splitlines()
-            for part in (variant, *lines) if len(lines) > 1 else (variant,):
-                if len(part) >= FRAGMENT_CHARACTERS:
-                    yield from _escaped_forms(part)
-            yield from _as_base64(variant)
+    if len(text) < FRAGMENT_CHARACTERS:
+        return
+    # Environment variables often hold escaped line breaks.
+    for variant in {text, text.replace("\\n", "\n")}:
+        for part in {variant, *variant.splitlines()}:
+            if len(part) >= FRAGMENT_CHARACTERS:
+                yield from _escaped_forms(part)
+        yield from _as_base64(variant)
 
 
-def _credentials_in(secret: str) -> Iterator[str]:
-    """Yields a secret's passwords, and its parts that do not read like a name."""
-    fields = list(_json_strings_in(secret)) or [("", secret)]
+def _fields_of(secret: str) -> list[tuple[str, str]]:
+    return list(_json_strings_in(secret)) or [("", secret)]
+
+
+def _passwords_in(secret: str) -> Iterator[str]:
+    """Yields the passwords of a secret's URLs, and the values that are named as credentials."""
+    fields = _fields_of(secret)
     passwords = [value.strip() for name, value in fields if _PASSWORD_FIELD.search(name)]
-    parts = []
     for _, value in fields:
         passwords += _URL_PASSWORD.findall(value)
         passwords += (each.strip("'\"") for each in _PASSWORD_SETTING.findall(value))
-        parts += _SEPARATOR.split(value)
     for password in passwords:
         is_also_a_name = secret.count(password) > passwords.count(password)  # postgres:postgres
         if not (is_also_a_name and _reads_like_a_name(password)):
             yield from (password, unquote(password))
-    for part in parts:
-        if not _reads_like_a_name(part):
-            yield from (part, unquote(part))
 
 
-def _ids_in(secret: str) -> Iterator[str]:
-    """Yields the values of a secret's fields and settings that are named as ids."""
-    for name, value in _ID_SETTING.findall(secret):
-        if not _CREDENTIAL_ID.search(name):
-            yield value
+def _generated_parts_of(secret: str) -> Iterator[str]:
+    """Yields the parts of a secret that do not read like a name."""
+    for _, value in _fields_of(secret):
+        for part in {*_SEPARATOR.split(value), *_URL_SEPARATOR.split(value)}:
+            if not _reads_like_a_name(part):
+                yield from (part, unquote(part))
 
 
 def _reads_like_a_name(text: str) -> bool:

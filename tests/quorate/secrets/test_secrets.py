@@ -246,6 +246,32 @@ def test_a_secret_in_the_cause_of_an_exception_is_hidden(secret: str) -> None:
     assert "TOPSECRET" not in SecretMask([secret])(traceback_for_log(caught.value))
 
 
+TOKEN = "Xk9fQ2mZ7pL4vB8nR1sT6wYc"
+
+
+@pytest.mark.parametrize(
+    "secret",
+    [
+        f"https://hooks.example/services/T01AB/B02CD/{TOKEN}",
+        f"https://hooks.example/hook?key={TOKEN}",
+        json.dumps({"url": f"https://hooks.example/{TOKEN}/send"}),
+        f"https://{TOKEN}@git.example/shop",
+        f"postgresql://shop:{TOKEN}@db.example/shop",
+        f"shop:{TOKEN}",
+        f"Bearer {TOKEN}",
+    ],
+)
+def test_a_credential_from_inside_a_secret_is_hidden(secret: str) -> None:
+    shown = SecretMask([secret])(f"hooks.example refused {TOKEN} twice")
+    assert shown == f"hooks.example refused {HIDDEN} twice"
+
+
+@pytest.mark.parametrize("dots", ["...", "…"])
+def test_a_secret_that_an_error_abbreviates_is_hidden(dots: str) -> None:
+    shown = SecretMask([TOKEN * 3])(f"input_value='{TOKEN[:16]}{dots}{TOKEN[-22:]}', type=str")
+    assert shown == f"input_value='{HIDDEN}{dots}{HIDDEN}', type=str"
+
+
 def test_public_fields_of_a_json_secret_are_not_masked() -> None:
     told = json.dumps({"type": "service_account", "token_uri": "https://issuer.example/token"})
     text = "a service_account asks https://issuer.example/token"

@@ -18,6 +18,7 @@ SECRETS = {
 }
 DATA = ["analytics/2027/a.csv", "engine: postgresql", "production", 10203040]
 TOKEN = "q7Rw2LxP9vKd4TzB8mYc1HsN"
+PUBLIC_ID = "AC3f9a1c7e5b2d48f0a6c1e9b7d3f5a2c4"
 PEM = f"-----BEGIN PRIVATE KEY-----\n{TOKEN}+a/1\n{TOKEN[::-1]}==\n-----END PRIVATE KEY-----\n"
 
 
@@ -115,20 +116,16 @@ async def test_the_output_of_a_command_is_masked(app: Scheduler) -> None:
 @pytest.mark.parametrize(
     ("secret", "data"),
     [
-        (PEM, PEM.splitlines()),
-        (PEM, "".join(PEM.splitlines()[1:-1])),
-        (json.dumps({"pem": PEM}), PEM.splitlines()[2]),
-        (json.dumps({"SECRET_KEY_BASE": "9f86d081884c7d65"}), "9f86d081884c7d65"),
-        (json.dumps({"AccessKeyId": "AKIAIOSFODNNXEXAMPLE"}), "AKIAIOSFODNNXEXAMPLE"),
-        (json.dumps({"cookie": f"session={PASSWORD}"}), PASSWORD),
+        (PEM, PEM),
+        (json.dumps({"private_key": PEM}), PEM),
+        (json.dumps({"SecretAccessKey": TOKEN}), TOKEN),
+        (f"aws_secret_access_key = {TOKEN}", TOKEN),
         (json.dumps({"connection_string": "Server=x;Password=sunshine"}), "sunshine"),
         (json.dumps({"password": "open sesame", "again": {"pwd": "open sesame"}}), "open sesame"),
         ("host=db user=app password=sunshine", {"password": "sunshine"}),
         ("host=db password='open sesame'", "open sesame"),
         ("postgresql://app:sunshine@db/x", "sunshine"),
-        (f"Bearer {TOKEN}", TOKEN),
-        (f"https://api.example/v1?sig={TOKEN}", f"https://api.example/v1?page=2&sig={TOKEN}"),
-        (f"https://hooks.example/services/{TOKEN}", f"/services/{TOKEN}"),
+        (f"https://api.example/v1?token={TOKEN}", f"https://api.example/v1?page=2&token={TOKEN}"),
         (f"sk_live_{TOKEN}", f"request failed with key sk_live_{TOKEN}"[:52]),
         (f"sk_live_{TOKEN}", f"{TOKEN[4:]} was refused"),
     ],
@@ -162,6 +159,30 @@ SETTINGS = {
 def test_a_name_from_inside_a_secret_is_stored(secret: str, data: Any) -> None:
     text = json.dumps(data).encode()
     assert JobSecrets([secret]).checked(text, "result") == text
+
+
+@pytest.mark.parametrize(
+    "secret",
+    [
+        json.dumps({"account_sid": PUBLIC_ID, "auth_token": TOKEN}),
+        json.dumps({"access_key_id": PUBLIC_ID, "secret_access_key": TOKEN}),
+        json.dumps({"bucket": PUBLIC_ID, "password": TOKEN}),
+        f"client_id={PUBLIC_ID}&client_secret={TOKEN}",
+        f"{PUBLIC_ID}:{TOKEN}",
+        f"https://api.example/accounts/{PUBLIC_ID}?token={TOKEN}",
+    ],
+)
+def test_a_public_id_from_inside_a_secret_is_stored(secret: str) -> None:
+    text = json.dumps([PUBLIC_ID, f"https://api.example/accounts/{PUBLIC_ID}"]).encode()
+    assert JobSecrets([secret]).checked(text, "result") == text
+    JobSecrets([secret]).refuse(text, "result")
+
+
+def test_the_output_of_a_built_in_task_keeps_an_id_but_not_a_password() -> None:
+    url = f"https://app:{PASSWORD}@api.example/{PUBLIC_ID}/messages"
+    secrets = JobSecrets([url], is_built_in=True)
+    output = secrets.checked(json.dumps([PUBLIC_ID, PASSWORD]).encode(), "result")
+    assert json.loads(output) == [PUBLIC_ID, "(hidden)"]
 
 
 @pytest.mark.parametrize(

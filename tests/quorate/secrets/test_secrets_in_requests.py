@@ -165,6 +165,30 @@ async def test_references_and_the_jobs_of_other_submitters_pass(app: Scheduler) 
         assert [await job.result(30) for job in jobs] == [len(TOKEN)] * 2
 
 
+class WarehouseClosed(Exception):
+    """Its name has the password of the next test, as a project's package may have."""
+
+
+async def test_a_step_error_is_masked_but_keeps_its_class(app: Scheduler) -> None:
+    await app.client.secrets.set("db", f"redis://:Warehouse@cache/{TOKEN}", tasks=["*"])
+
+    def connect() -> None:
+        raise WarehouseClosed(f"no route to /{TOKEN}")
+
+    @app.task(max_retries=0)
+    async def order(ctx: Context, url: str) -> str:
+        try:
+            await ctx.run("connect", connect)
+        except WarehouseClosed:
+            await ctx.sleep("pause", "2m")  # The replay restores the saved error.
+            return "handled"
+        return "connected"
+
+    async with Worker(app):
+        assert await (await order.submit(Secret("db"))).result(300) == "handled"
+    assert TOKEN not in await stored(app)
+
+
 @pytest.mark.parametrize(
     ("secret", "text"),
     [
@@ -188,9 +212,7 @@ def test_a_common_value_is_not_taken_for_the_secret(secret: str, text: str) -> N
     ("secret", "text"),
     [
         ("sunshine", '{"key": "sunshine"}'),
-        (f'{{"session_id": "{TOKEN}"}}', f'"{TOKEN}"'),
-        (f'{{"role_id": "x", "secret_id": "{TOKEN}"}}', f'"{TOKEN}"'),
-        (f'{{"client_id": "shop", "key": "{TOKEN}"}}', f'"{TOKEN}"'),
+        (f'{{"client_id": "shop", "api_key": "{TOKEN}"}}', f'"{TOKEN}"'),
         ("postgresql://app:sunshine@db/shop", '"dsn=postgresql://app:sunshine@db/shop"'),
         ("postgresql://app:correct-horse@db/shop", '"password=correct-horse"'),
     ],

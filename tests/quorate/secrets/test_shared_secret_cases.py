@@ -16,5 +16,4 @@ def test_a_shared_case(case: dict[str, Any]) -> None:
     secrets = [case["secret"]]
     text = case["text"]
     assert (CredentialMask(secrets)(text) != text) == case["refused"]
-    if "masked" in case:
-        assert (SecretMask(secrets)(text) != text) == case["masked"]
+    assert (SecretMask(secrets)(text) != text) == case["masked"]
