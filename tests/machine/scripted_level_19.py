@@ -32,13 +32,19 @@ from cluster.machine.stored.durable.commands import (
     AdvanceFunctions,
     Await,
     Call,
+    Close,
     Publish,
     Renew,
     Reply,
     Save,
 )
 from cluster.machine.stored.durable.rows import Record, Wait
-from cluster.machine.stored.durable.tables.loose_ends import OUTLASTING, UNCOVERED, UNDOING
+from cluster.machine.stored.durable.tables.loose_ends import (
+    OUTLASTING,
+    UNCOVERED,
+    UNDOING,
+    UNWINDING,
+)
 from cluster.machine.stored.hooks.commands import PublishEvent
 from cluster.machine.stored.hooks.rows import EventOrigin
 from cluster.machine.stored.jobs import lifecycle
@@ -91,6 +97,7 @@ from cluster.machine.stored.workflows.commands import (
 from cluster.machine.stored.workflows.rows import FAILURES_REF, MAP_ITEM_REF, Edge, StepPlan
 from cluster.recovery.stored_items import import_commands, stored_items
 from cluster.recovery.tail import Tail
+from quorate.wire.durable import REPLAY_DIVERGED, UNDOING_NAME
 from quorate.wire.durable_values import DEADLOCK, HAS_UNDO, SETTLES_KEY
 from quorate.wire.parsing.value_types import EVENT_TYPES_PREFIX
 
@@ -956,6 +963,93 @@ def end_waiting_steps_of_cancelled_workflow(run: Run) -> None:
     assert is_cancelled(run, polling)
 
 
+def complete_call_with_undo(run: Run, caller_id: int) -> None:
+    run.complete(run.start(call(run, caller_id, undo=UNDO)))
+
+
+def undo_nested_call_first(run: Run) -> None:
+    """The caller's undo waits for the clean-up of its open call, and for that call's undo."""
+    outer = run.start_new()
+    complete_call_with_undo(run, outer)
+    inner = run.start_function(call(run, outer))
+    run.advance(inner, Save, CHARGE)
+    complete_call_with_undo(run, inner)
+    run.fail(outer)
+    outer_undo = newest_job(run)
+    assert run.state.tables.loose_ends.by_job[inner].kind == UNWINDING
+    run.fail(inner, error_type="Cancelled")
+    inner_undo = run.start(newest_job(run))
+    run.pass_time(MINUTE_MS)
+    assert not is_ready(run, outer_undo)
+    run.complete(inner_undo)
+    assert is_ready(run, outer_undo)
+
+
+def undo_calls_of_step_first(run: Run) -> None:
+    plans = step("book", undo=UNDO), step("pay", Edge(0))
+    flow = run.start_workflow(SubmitWorkflow("nested", plans))
+    run.complete(run.start(flow.steps[0].job_id))
+    job_id = run.start(flow.steps[1].job_id)
+    complete_call_with_undo(run, job_id)
+    run.fail(job_id)
+    (inner_undo,) = run.state.tables.loose_ends.of_owner(job_id)
+    assert run.state.tables.dependents.predecessor(flow.steps[0].undo_id) == inner_undo.job_id
+
+
+def undo_call_that_was_given_up_first(run: Run) -> None:
+    """The function gives up a call that still completes, and fails while that undo runs."""
+    caller = run.start_new()
+    complete_call_with_undo(run, caller)
+    loser = run.start(call(run, caller, undo=UNDO, must_finish=True))
+    run.advance(caller, Close, loser)
+    run.complete(loser)
+    first_undo = run.start(newest_job(run))
+    run.fail(caller)
+    assert run.state.tables.dependents.predecessor(newest_job(run)) == first_undo
+
+
+def wait_for_call_of_completed_call(run: Run) -> None:
+    outer = run.start_new()
+    middle = run.start(call(run, outer, undo=UNDO))
+    inner = run.start(call(run, middle, undo=UNDO, must_finish=True))
+    run.complete(middle)
+    run.fail(outer)
+    assert run.state.tables.dependents.predecessor(newest_job(run)) == inner
+
+
+def cancel_calls_before_undoing_steps(run: Run) -> None:
+    caller = run.start_function(run.submit())
+    child = call(run, caller)
+    run.advance(caller, Save, replace(UNDO_NOTE, name=UNDOING_NAME, event=""))
+    assert is_cancelled(run, child)
+
+
+def finish_call_with_short_waits(run: Run) -> None:
+    """A postponement and a timed wait that end within an hour are work."""
+    caller = run.start_new()
+    postponed = run.start(call(run, caller, undo=UNDO, must_finish=True))
+    polling = run.start_function(call(run, caller, undo=UNDO, must_finish=True))
+    run.fail(caller)
+    due_ms = run.state.now_ms + 10_000
+    run.tell(c.PostponeJobs(run.worker_id, [JobPostponement(postponed, 1, due_ms)]))
+    tried = Record(b'"poll"', journal.TRIED, at_ms=due_ms, event_number=journal.POSTPONED_MARK)
+    run.advance(polling, Save, tried)
+    run.suspend(polling, due_ms)
+    run.pass_time(MINUTE_MS)
+    assert is_ready(run, postponed)
+    assert is_ready(run, polling)
+    assert not is_cancelled(run, polling)
+
+
+def end_call_that_waits_for_a_fix(run: Run) -> None:
+    caller = run.start_new()
+    child = run.start_function(call(run, caller, undo=UNDO, must_finish=True))
+    run.advance(child, Save, CHARGE)
+    run.fail(child, error_type=REPLAY_DIVERGED, retry_at_ms=DAY_MS)
+    run.fail(caller)
+    assert is_cancelled(run, child)
+
+
 # -- failover --------------------------------------------------------------------------------------
 
 
@@ -1046,6 +1140,13 @@ SCENARIOS = (
     end_calls_at_open_breaker,
     cancel_only_call_that_waits,
     end_waiting_steps_of_cancelled_workflow,
+    undo_nested_call_first,
+    undo_calls_of_step_first,
+    undo_call_that_was_given_up_first,
+    wait_for_call_of_completed_call,
+    cancel_calls_before_undoing_steps,
+    finish_call_with_short_waits,
+    end_call_that_waits_for_a_fix,
     recover_lost_work,
 )
 
