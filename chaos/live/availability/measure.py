@@ -33,7 +33,7 @@ class Rig:
     def __init__(
         self, field: Field, load: Load, ill: Ill, waiting_jobs: int = WAITING_JOBS
     ) -> None:
-        """The cluster counts as healthy with fewer than `waiting_jobs` unfinished jobs."""
+        """The cluster counts as healthy with fewer than `waiting_jobs` waiting or running jobs."""
         self._field = field
         self._cluster = field.cluster
         self._load = load
@@ -73,8 +73,9 @@ class Rig:
         await self._cluster.until(level, "all nodes to catch up", PATIENCE_S)
 
         async def served() -> bool:
-            counts = await self._cluster.jobs()
-            return counts["pending"] + counts["running"] < self._waiting_jobs
+            stats = await self._cluster.get("/v1/stats")
+            counts = stats["jobs_by_status"]
+            return counts["pending"] + counts["running"] - stats["sleeping"] < self._waiting_jobs
 
         await self._cluster.until(served, "the backlog to drain", PATIENCE_S)
 

@@ -1,10 +1,13 @@
 """Runs a cluster under steady load with a fault every 30 seconds, and samples resource usage.
 
-    python -m chaos.live.soak --minutes 60 --rate 300
+    python -m chaos.live.soak --minutes 90
     python -m chaos.live.soak --minutes 60 --rate 25000 --batch 500 --counted
     python -m chaos.live.soak --judge soak.csv --plot soak.svg      # recheck saved samples
 
-It fails if anything grows after the warm-up (see verdict.py), or if a job is lost or duplicated.
+The load is plain jobs and durable functions, and one of the faults is a deploy. The soak fails if
+anything grows after the warm-up (see verdict.py), if a job is lost or duplicated, or if a function
+has the wrong side effects. The warm-up is the first third of the run, and retention needs about ten
+minutes to become steady, so expect a run of less than 30 minutes to report growth.
 """
 
 import argparse
@@ -17,10 +20,11 @@ import tempfile
 from pathlib import Path
 
 from chaos.live.availability.load import BATCH
+from chaos.live.soak.latency import Latency, latency_file
 from chaos.live.soak.plot import plot
 from chaos.live.soak.run import soak
 from chaos.live.soak.sample import Sample, read
-from chaos.live.soak.verdict import judge, peaks
+from chaos.live.soak.verdict import failures, judge, judge_latency, peaks
 
 
 def main() -> int:
@@ -28,12 +32,13 @@ def main() -> int:
         prog="python -m chaos.live.soak", description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )  # fmt: skip
-    parser.add_argument("--minutes", type=float, default=60.0)
-    parser.add_argument("--rate", type=float, default=300.0, help="jobs per second")
+    parser.add_argument("--minutes", type=float, default=90.0)
+    parser.add_argument("--rate", type=float, default=100.0, help="plain jobs per second")
+    parser.add_argument("--functions", type=float, default=2.0, help="new functions per second")
     parser.add_argument("--batch", type=int, default=BATCH, help="jobs per request")
     parser.add_argument(
         "--counted", action="store_true",
-        help="run no-op jobs and check only their totals, for thousands of jobs per second",
+        help="run no-op jobs and check their totals but no latency, for thousands of jobs a second",
     )  # fmt: skip
     parser.add_argument("--fault-every", type=float, default=30.0, help="seconds between faults")
     parser.add_argument("--sample-every", type=float, default=5.0, help="seconds between samples")
@@ -50,21 +55,18 @@ def main() -> int:
         faults = asyncio.run(soak(arguments, folder))
         if not faults:
             shutil.rmtree(folder)
-    with (arguments.judge or arguments.csv).open() as file:
-        samples = read(file)
+    csv = arguments.judge or arguments.csv
+    with csv.open() as file:
+        samples = read(file, Sample)
+    with latency_file(csv).open() as file:
+        windows = read(file, Latency)
     if arguments.plot is not None:
         arguments.plot.write_text(plot(samples))
-    return _verdict(samples, faults)
-
-
-def _verdict(samples: list[Sample], faults: list[str]) -> int:
-    growths = judge(samples)
+    growths = judge(samples) + judge_latency(windows)
     print("\n".join(map(str, growths)))
     if samples:
         print(peaks(samples))
-    faults += [str(each) for each in growths if not each.is_flat]
-    if not growths:
-        faults.append("no node ran long enough to measure growth")
+    faults += failures(growths, needs_latency=not arguments.counted)
     for fault in faults:
         print(f"FAULT: {fault}")
     print("FAILED" if faults else "FLAT")

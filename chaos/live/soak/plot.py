@@ -9,6 +9,8 @@ SHOWN = {
     "journal_bytes": ("journal, MiB", 1 << 20),
     "snapshot_bytes": ("snapshots, MiB", 1 << 20),
     "history_bytes": ("history, MiB", 1 << 20),
+    "past_bytes": ("old Raft log, MiB", 1 << 20),
+    "sleeping": ("functions sleeping", 1),
     "fds": ("file descriptors", 1),
     "threads": ("threads", 1),
     "pending": ("jobs waiting", 1),
