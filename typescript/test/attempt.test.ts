@@ -56,6 +56,26 @@ test("a password that is an ordinary word is refused in a result, but not in a r
   assert.throws(() => secrets.requireNone('["sunshine"]', "It"), PayloadInvalid);
 });
 
+const WRONG_CALLS: Record<string, (ctx: Context) => Promise<unknown>> = {
+  "an empty name": (ctx) => ctx.run("", () => 1),
+  "no timeout": (ctx) => ctx.event("paid", undefined as never),
+  "a wrong duration": (ctx) => ctx.sleep("pause", "soon" as never),
+  "a wait inside a step": (ctx) => ctx.run("outer", () => ctx.sleep("inner", 1)),
+};
+
+for (const [mistake, make] of Object.entries(WRONG_CALLS)) {
+  for (const starts_undos of [true, false]) {
+    test(`a wrong call stops the job only if an undo is at stake: ${mistake}, ${starts_undos}`, async () => {
+      const { link, ended } = start((_, ctx) => make(ctx));
+      const readSteps = link.readSteps.bind(link);
+      link.readSteps = async (id, query) => ({ ...(await readSteps(id, query)), starts_undos });
+      await ended;
+      assert.equal(link.end!.verb, "fail");
+      assert.equal(link.end!.body.error_type === "ReplayDiverged", starts_undos);
+    });
+  }
+}
+
 test("the bytes of a secret reach no step, output or log", async () => {
   const step = start((key, ctx) => ctx.run("s", () => Buffer.from(`KEY=${key}`)));
   const output = start((key, ctx) => (ctx.log(Buffer.from(key)), Buffer.from(`KEY=${key}`)));

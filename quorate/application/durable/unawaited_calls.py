@@ -1,4 +1,4 @@
-"""Detects durable calls that were never awaited, so that the job fails instead of skipping them."""
+"""Detects durable calls that were never awaited, so that the job does not skip them."""
 
 import asyncio
 import inspect
@@ -8,6 +8,7 @@ from inspect import CORO_CREATED
 from typing import Any
 
 from ...errors import NonRetryable
+from .mistakes import marked
 lazy from ..context import Context
 
 PRUNE_AT = 32  # calls that are tracked before the started ones are pruned
@@ -69,9 +70,11 @@ class UnawaitedCalls:
 
     def _raise_mistake(self) -> None:
         if self._mistake:
-            raise NeverAwaited(
-                f"{self._mistake} did nothing, as it was never awaited: write `await` before it. "
-                "Then `quorate jobs retry ID` resumes from the saved steps"
+            raise marked(
+                NeverAwaited(
+                    f"{self._mistake} did nothing, as it was never awaited: write `await` before "
+                    "it. Then `quorate jobs retry ID` resumes from the saved steps"
+                )
             )
 
     def check(self) -> None:

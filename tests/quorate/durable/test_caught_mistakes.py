@@ -3,14 +3,14 @@
 import asyncio
 from collections import Counter, defaultdict
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from decimal import Decimal
 from typing import Any
 
 import pytest
 from first_drafts import PLACES, outcome, running
 
-from quorate import BeginAgain, Context, SyncContext
+from quorate import BeginAgain, Context, NonRetryable, Scheduler, SyncContext
 
 pytestmark = pytest.mark.slow
 
@@ -33,6 +33,8 @@ MISTAKES: dict[str, tuple[Any, str]] = {
     "no timeout": (lambda ctx: ctx.receive("reply"), "WrongCall"),
     "endless timeout": (lambda ctx: ctx.event("paid", timeout=None), "StepRefused"),
     "invalid duration": (lambda ctx: ctx.sleep("rest", "soon"), "ValueError"),
+    "naive time": (lambda ctx: ctx.sleep("rest", until=datetime(2030, 1, 1)), "WrongCall"),
+    "no duration": (lambda ctx: ctx.sleep("1d"), "WrongCall"),
     "invalid undo": (lambda ctx: ctx.with_options(undo=lambda: 1), "WrongCall"),
 }
 
@@ -72,6 +74,85 @@ async def test_gather_and_plain_functions_do_not_hide_a_mistake(place: str) -> N
     assert await ended(place, gathering) == "StepNameError"
     assert await ended(place, looping) == "StepNameError"
     assert await ended(place, without_steps) == "WrongCall"
+
+
+@pytest.mark.parametrize("kind", [kind for kind in MISTAKES if kind != "wait in a step"])
+async def test_a_mistake_starts_no_undo(kind: str) -> None:
+    undone: list[str] = []
+
+    async def order(ctx: Context) -> None:
+        await ctx.with_options(undo=undone.append).run("first", str, 1)
+        await MISTAKES[kind][0](ctx)
+
+    def plain_order(ctx: SyncContext) -> None:
+        ctx.with_options(undo=undone.append).run("first", str, 1)
+        MISTAKES[kind][0](ctx)
+
+    assert (await ended("node", order), undone) == ("stopped", [])
+    assert (await ended("node", plain_order), undone) == ("stopped", [])
+
+
+@pytest.mark.parametrize("then", ["return", "step", "use"])
+async def test_a_missing_await_starts_no_undo(then: str) -> None:
+    undone: list[str] = []
+
+    async def order(ctx: Context) -> None:
+        await ctx.with_options(undo=undone.append).run("charge", str, 1)
+        if then == "use":
+            ctx.run("ship", str).upper()  # type: ignore[attr-defined]
+        ctx.run("ship", str)  # type: ignore[unused-coroutine]
+        if then == "step":
+            await ctx.run("mail", undone.append, "mail")
+
+    assert (await ended("node", order), undone) == ("stopped", [])
+
+
+async def test_a_mistake_in_the_first_call_of_a_child_starts_no_undo_of_its_caller() -> None:
+    undone: list[str] = []
+
+    def declare(app: Scheduler) -> None:
+        @app.task
+        async def ship(ctx: Context) -> None:
+            await ctx.event("packed")  # type: ignore[call-arg]
+
+        @app.task(name="order")
+        async def order(ctx: Context) -> None:
+            await ctx.with_options(undo=undone.append).run("charge", str, 1)
+            await ctx.call("ship", ship)
+
+    async with running("node", declare) as app:
+        assert (await outcome(app, await app.submit("order")), undone) == ("stopped", [])
+
+
+@pytest.mark.parametrize("kind", ["invalid name", "no timeout"])
+async def test_a_mistake_in_the_first_call_fails_a_job_without_undos(kind: str) -> None:
+    call, error_type = MISTAKES[kind]
+
+    async def order(ctx: Context) -> None:
+        await asyncio.sleep(1)  # The worker's link is connected by now.
+        await call(ctx)
+
+    assert await ended("node", order) == error_type
+
+
+async def test_on_error_decides_about_a_mistake_and_a_deliberate_failure_still_undoes() -> None:
+    undone: list[str] = []
+
+    async def waits(ctx: Context) -> None:
+        await ctx.event("paid")  # type: ignore[call-arg]
+
+    async def order(ctx: Context) -> None:
+        await ctx.with_options(undo=undone.append).run("charge", str, 1)
+        await waits(ctx)
+
+    async def declined(ctx: Context) -> None:
+        await ctx.with_options(undo=undone.append).run("charge", str, 2)
+        raise NonRetryable("declined")
+
+    assert await ended("node", waits, on_error="stop") == "stopped"
+    assert await ended("node", order, on_error="fail") == "WrongCall"
+    assert await ended("node", declined) == "NonRetryable"
+    assert undone == ["1", "2"]
 
 
 async def test_a_caught_name_error_starts_no_undo() -> None:

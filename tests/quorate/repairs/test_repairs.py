@@ -328,6 +328,7 @@ async def test_an_undo_keeps_trying_after_the_last_timeout(hangs_in_step: bool, 
 async def test_undos_are_exempt_from_the_limit(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.application.durable.step_runner.STEPS_MAX", 10)
     monkeypatch.setattr("cluster.machine.reducers.durable.step_and_wait_reducers.STEPS_MAX", 10)
+    shop.options = {"on_error": "fail"}  # Otherwise the job stops instead of running its undos.
 
     async def function(ctx: Context) -> None:
         for number in range(9):

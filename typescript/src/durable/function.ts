@@ -75,6 +75,7 @@ export class DurableFunction implements Policy {
   readonly #openWaits = new Map<string, Parked>();
   #checkpointKept: Promise<unknown> | undefined;
   #policyTimer: NodeJS.Timeout | undefined;
+  #mistake: Error | undefined;
   #isLive = false;
   #isWoken = false;
 
@@ -117,7 +118,7 @@ export class DurableFunction implements Policy {
     }
     if (this.isInStep) {
       const error = new NonRetryable(`${nameText(name)} waits inside a step. Move the wait between steps.`);
-      this.sequencer.halt(error); // A handler around the step must not hide the mistake.
+      void this.failPastHandlers(error); // A handler around the step must not hide the mistake.
       throw error;
     }
     this.attempt.secrets.requireNone(encode(name), "The name of a step");
@@ -157,8 +158,9 @@ export class DurableFunction implements Policy {
     await this.#checkpointKept;
   }
 
-  /** Fails the job for a mistake in the code, which no handler may take for the failure of a call. */
+  /** Ends the attempt for a mistake in the code, which no handler may take for the failure of a call. */
   failPastHandlers(error: Error): Promise<never> {
+    this.#mistake ??= error;
     this.sequencer.halt(error);
     return new Promise(() => {});
   }
@@ -235,7 +237,11 @@ export class DurableFunction implements Policy {
     // A retry must not overlap the steps that still run, and should find their results.
     if (hasFailed) await this.sequencer.halted;
     const reason = this.sequencer.haltReason!;
-    if (reason !== end && !(reason instanceof Stopped)) throw reason;
+    if (reason === end || reason instanceof Stopped) return;
+    const isMistake = reason === this.#mistake && !(reason instanceof ReplayDiverged);
+    if (isMistake && !this.attempt.signal.aborted && (await this.journal.failureStartsUndos()))
+      throw new ReplayDiverged(`No undo runs, because a call is wrong: ${reason.message}`, { cause: reason });
+    throw reason;
   }
 
   mayStart(firstName: unknown, isActive: boolean): boolean {

@@ -134,6 +134,12 @@ export class Journal {
     return this.#inTurn(() => this.#readNews());
   }
 
+  /** Whether the job's failure would start an undo of a caller or workflow. If the node does not say, that is assumed. */
+  async failureStartsUndos(): Promise<boolean> {
+    const page = await this.#link.readSteps(this.#job.job_id, { after: this.count, news: false }, this.#signal);
+    return page.starts_undos !== false;
+  }
+
   send(move: Move): Promise<MoveAnswer> {
     const text = encode({ job_id: this.#job.job_id, attempt: this.#job.attempt, ...move });
     const pending = { ...Promise.withResolvers<MoveAnswer>(), kind: move.kind, text, share: shareOf(text) };

@@ -82,6 +82,7 @@ export class MemoryJob implements Link {
       next_cursor: null,
       created_at: this.#createdAt,
       restarts: 0,
+      starts_undos: false,
     };
     return copy({ ...page, repeated: [], unchecked: null, checked_after: null }) as unknown as StepsPage;
   }
