@@ -17,8 +17,6 @@ from tests.releases.expected_failures import check_failures
 
 pytestmark = [pytest.mark.nightly, pytest.mark.real, pytest.mark.timeout(1_800)]
 
-# The programs of these pages are deliberately broken: they import `quorate.celery`.
-DELETED_PAGES = ("docs/move/celery-layer.md", "docs/reference/celery-layer.md")
 TESTS_OF_EXAMPLES = (
     "tests/quorate/examples/test_examples.py",
     "tests/quorate/examples/test_framework_examples.py",
@@ -37,9 +35,10 @@ TESTS_OF_GUIDES = (
     "tests/cells/test_shard_guide.py",
     "tests/quorate/application/test_tasks_page.py",
 )
-# Those tests import today's helpers from the paths that the helpers had in the release.
-MOVED_HELPERS = {
-    "tests/quorate/application_site.py": "tests/quorate/application/application_site.py",
+# Those tests import helpers and internals that have moved since.
+MOVED_MODULES = {
+    "tests.quorate.application.application_site": "tests.quorate.application_site",
+    "cluster.machine.shards": "cluster.machine.reducers.shards.shard_map",
 }
 
 
@@ -52,10 +51,11 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def release(tmp_path_factory: pytest.TempPathFactory, python: Path) -> Path:
     folder = lay_out_release(RELEASES[LAST_RELEASE], tmp_path_factory.mktemp("release"), python)
     unpack(RELEASES[LAST_RELEASE], folder, "config", *TESTS_OF_GUIDES)
-    for path, released_path in MOVED_HELPERS.items():
-        shutil.copy(folder / path, folder / released_path)
-    for page in DELETED_PAGES:
-        (folder / page).unlink()
+    for name in TESTS_OF_GUIDES:
+        text = (folder / name).read_text(encoding="utf-8")
+        for old, new in MOVED_MODULES.items():
+            text = text.replace(f"from {old} import", f"from {new} import")
+        (folder / name).write_text(text, encoding="utf-8")
     return folder
 
 

@@ -5,8 +5,7 @@ The unit is a top-level statement of a module. A statement is internal if it
 * imports a name of Quorate that `released_names.txt` lacks, or a test helper from outside `HARNESS`
   and the release's own folders;
 * uses a private attribute, patches something by its path, or looks into a node;
-* needs an application without a name, a compatibility mode, a lower feature level or a worker
-  without `speaks`; or
+* starts a node at a feature level that today's nodes no longer serve; or
 * refers to an internal statement, asks for an internal fixture, or names a program with either.
 
 Internal statements are blanked, so a module still imports after the internals have changed.
@@ -47,12 +46,6 @@ INTERNAL_ATTRIBUTE = re.compile(
 )
 PATCHED_PATH = re.compile(r"(quorate|cluster)\..*|_(?!_)\w+")
 PROGRAM = re.compile(r"\b(?!test_|conftest)(?:\w+_\w+|\w+(?=\.py))")
-# The markers, fixtures and arguments with which the release's tests ask for deleted behaviours.
-DELETED_NAMES = frozenset({"unnamed", "app_name", "feature_level_max", "ingest"})
-DELETED_TEXT = re.compile(
-    r"^app_name\b|QUORATE_BEHAVE_AS|quorate\.(celery|aliases)|Scheduler\((?![^)]*name=)"
-    r"|Scheduler\(name=NAME\)|from quorate\.worker import signals"
-)
 EVERYTHING = "*"  # All tests of a module depend on a statement that defines this name.
 
 
@@ -63,6 +56,10 @@ class Module:
     internal_names: set[str] = field(default_factory=set)
     internal_lines: set[int] = field(default_factory=set)
 
+    @property
+    def name(self) -> str:
+        return self.path.parent.name if self.path.stem == "__init__" else self.path.stem
+
 
 def _is_internal_path(path: str) -> bool:
     is_public = path in PUBLIC or path in PUBLIC_MODULES or path.startswith(NEUTRAL_HELPERS)
@@ -70,17 +67,7 @@ def _is_internal_path(path: str) -> bool:
 
 
 def _needs_deleted_behaviour(node: ast.AST) -> bool:
-    match node:
-        case ast.Attribute(attr=name) | ast.arg(arg=name) | ast.keyword(arg=name):
-            return name in DELETED_NAMES
-        case ast.Constant(value=str(text)):
-            return bool(DELETED_TEXT.search(text))
-        case ast.Call(func=ast.Name(id="Scheduler") | ast.Attribute(attr="Scheduler")):
-            given = {each.arg: ast.unparse(each.value) for each in node.keywords}
-            return "strict" in given or given.get("name", "None") == "None"
-        case ast.Call(args=[*_, ast.Constant("POST"), ast.Constant("/v1/workers"), offer]):
-            return "speaks" not in ast.unparse(offer)
-    return False
+    return isinstance(node, ast.keyword) and node.arg == "feature_level_max"
 
 
 def _imports(statement: ast.AST) -> Iterator[tuple[str, str]]:
@@ -128,7 +115,7 @@ class Suite:
             for file in files
             if file.relative_to(folder).as_posix() not in HARNESS
         ]
-        self._by_name = {module.path.stem: module for module in self.modules}
+        self._by_name = {module.name: module for module in self.modules}
         while sum(map(self._spread, self.modules)):
             pass
 

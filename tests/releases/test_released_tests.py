@@ -17,7 +17,7 @@ AREAS = {
     "services": ("tests/services", slice(None)),
 }
 # Today's snapshots of the API replace those of the release, which predate the deliberate breaks.
-OF_SNAPSHOTS = ("test_aliases.py", "test_released_interfaces.py", "test_released_names.py")
+OF_SNAPSHOTS = ("test_released_interfaces.py", "test_released_names.py")
 NODE_MODULES = ("tests/api/clients/node_modules", "tests/api/access/provider/node_modules")
 
 
