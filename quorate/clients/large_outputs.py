@@ -255,12 +255,12 @@ class LargeOutputStore:
                 f"large outputs need an address such as s3://bucket/outputs or "
                 f"file:///shared/outputs, not {self.public_address!r}"
             )
+        if scheme in ("http", "https"):
+            raise ValueError(
+                "large outputs cannot be stored at an HTTP address, which is read-only: use an "
+                "address such as s3://bucket/outputs"
+            )
         try:
-            if scheme in ("http", "https"):
-                raise ValueError(
-                    "large outputs cannot be stored at an HTTP address, which is read-only: use "
-                    "an address such as s3://bucket/outputs"
-                )
             file_system_class(scheme)
         except (ImportError, ValueError) as error:
             raise ValueError(
