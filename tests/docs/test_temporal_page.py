@@ -74,7 +74,7 @@ async def check_continue_as_new(page: Any) -> None:
     meter = await page.meter.submit(key="gas")
     await asyncio.gather(*(meter.send(1) for _ in range(101)))
     assert await meter.request(1) == 102
-    assert (await meter.job()).payload == {"total": 100}
+    assert (await meter.job()).payload == 100
 
 
 async def check_sagas(page: Any) -> None:
