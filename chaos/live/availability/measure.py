@@ -75,7 +75,8 @@ class Rig:
         async def served() -> bool:
             stats = await self._cluster.get("/v1/stats")
             counts = stats["jobs_by_status"]
-            return counts["pending"] + counts["running"] - stats["sleeping"] < self._waiting_jobs
+            backlog: int = counts["pending"] + counts["running"] - stats["sleeping"]
+            return backlog < self._waiting_jobs
 
         await self._cluster.until(served, "the backlog to drain", PATIENCE_S)
 
