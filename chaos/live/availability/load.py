@@ -20,13 +20,21 @@ PAUSE_S = 0.01
 
 class Load:
     def __init__(
-        self, asker: Asker, rate: float, batch: int = BATCH, *, is_counted: bool = False
+        self,
+        asker: Asker,
+        rate: float,
+        batch: int = BATCH,
+        *,
+        is_counted: bool = False,
+        answer_s: float = ANSWER_S,
     ) -> None:
         """`rate` is the jobs per second of all clients together. With `is_counted`, the jobs are
         no-ops and neither responses nor attempts are recorded. Lost jobs are then detected by count
-        alone, which allows tens of thousands of jobs per second."""
+        alone, which allows tens of thousands of jobs per second. A client tries the next node after
+        `answer_s` without a response."""
         self._asker = asker
         self._batch = batch
+        self._answer_s = answer_s
         self._is_counted = is_counted
         self._beat_s = CLIENTS * batch / rate
         self._stopped = False
@@ -73,7 +81,7 @@ class Load:
         while True:
             try:
                 answer = await self._asker.ask(
-                    urls[at % len(urls)], "POST", path, jobs, key, ANSWER_S
+                    urls[at % len(urls)], "POST", path, jobs, key, self._answer_s
                 )
             except NotApplied, Unknown:
                 self.repeated += 1

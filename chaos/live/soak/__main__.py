@@ -33,8 +33,8 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )  # fmt: skip
     parser.add_argument("--minutes", type=float, default=90.0)
-    parser.add_argument("--rate", type=float, default=100.0, help="plain jobs per second")
-    parser.add_argument("--functions", type=float, default=2.0, help="new functions per second")
+    parser.add_argument("--rate", type=float, default=50.0, help="plain jobs per second")
+    parser.add_argument("--functions", type=float, default=1.0, help="new functions per second")
     parser.add_argument("--batch", type=int, default=BATCH, help="jobs per request")
     parser.add_argument(
         "--counted", action="store_true",

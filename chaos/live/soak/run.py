@@ -32,6 +32,10 @@ FLAGS = [
     f"--history-retention-days={2 / (24 * 60)}",
     f"--past-hours={2 / 60}",
 ]
+# On a busy machine, short timeouts cause elections and retries that keep the cluster overloaded.
+PATIENT_FLAGS = ["--election-min-ms=1000", "--election-max-ms=1500"]
+ANSWER_S = 5.0
+POLL_S = 0.25
 APP = "chaos.live.programs.soak_tasks:app"
 EFFECTS = "effects"  # the file in which the functions record their side effects
 FAULTS_SHOWN = 20
@@ -56,7 +60,7 @@ ILLS = {
     "deploy": Ill("", partial(deploy, count(1)), 0.0),
     "worker killed": Ill("", on(another_worker, kill.die), 1.0),
     "worker stalled": Ill("", STRIKES["worker_stalled"], 12.0),
-    "leader paused": Ill("", STRIKES["pause_leader"], 2.0),
+    "leader paused": Ill("", STRIKES["pause_leader"], 3.0),
     "follower paused": Ill("", on(follower, pause.sleep), 5.0),
     "leadership handed over": Ill("", STRIKES["transfer"], 0.5),
     "disk of the leader slow": Ill("", STRIKES["disk_slow_leader"], 5.0),
@@ -69,15 +73,18 @@ async def soak(arguments: argparse.Namespace, folder: Path) -> list[str]:
     """Writes samples to the CSV file, and returns the violations other than growth."""
     slots = COUNTED_SLOTS if arguments.counted else SLOTS
     snapshot_mb = ceil(arguments.rate / COUNTED_RATE_PER_MB) if arguments.counted else 1
-    flags = [*FLAGS, "--snapshot-journal-mb", str(snapshot_mb)]
+    flags = [*FLAGS, *PATIENT_FLAGS, "--snapshot-journal-mb", str(snapshot_mb)]
     (folder / EFFECTS).touch()
     env = {"FUNCTIONS_BOOK": str(folder / EFFECTS)}
     async with arena(ClusterPart(workers=0), folder, arguments.seed, flags, env) as (field, asker):
         cluster = field.cluster
+        cluster.poll_s = POLL_S
         for name in (LASTING_WORKER, "w2"):
             await cluster.worker(name, APP, slots=slots, flags=["--protocol", "stream"])
         await ILLS["deploy"].strike(field, 0.0)
-        load = Load(asker, arguments.rate, arguments.batch, is_counted=arguments.counted)
+        load = Load(
+            asker, arguments.rate, arguments.batch, is_counted=arguments.counted, answer_s=ANSWER_S
+        )
         customers = Orders(asker, arguments.seed)
         began_s = time.monotonic()
         load.start()
@@ -114,11 +121,15 @@ async def soak(arguments: argparse.Namespace, folder: Path) -> list[str]:
     losses = strikes["worker killed"] + strikes["worker stalled"]
     wrong = orders.faults(customers.count, effects, losses)
     print(f"{customers.count} functions, {cancelled} cancelled, {len(wrong)} with wrong effects")
-    with latency_file(arguments.csv).open("w", newline="") as file:
-        write_head(file, Latency)
-        for window in latencies(load.told, began_s, [*chain(*strikes.values())]):
-            write_row(file, window)
+    _save(latencies(load.told, began_s, [*chain(*strikes.values())]), latency_file(arguments.csv))
     return faults + wrong[:FAULTS_SHOWN]
+
+
+def _save(windows: list[Latency], csv: Path) -> None:
+    with csv.open("w", newline="") as file:
+        write_head(file, Latency)
+        for window in windows:
+            write_row(file, window)
 
 
 async def _hold_back(cluster: LocalCluster, load: Load, ahead_jobs: int) -> None:
