@@ -28,7 +28,7 @@ from quorate.contrib.drill import worker_attempt_log as journal
 
 # Keys, finished jobs and the old log expire early in the warm-up.
 FLAGS = [
-    "--idempotency-ttl-seconds=60",
+    "--idempotency-ttl-seconds=180",
     f"--history-retention-days={2 / (24 * 60)}",
     f"--past-hours={2 / 60}",
 ]
