@@ -3,7 +3,7 @@
 Payloads, outputs, messages, customer keys, secrets and the names of people and tenants are
 replaced. Masking preserves lengths, equality and JSON syntax. Settings and the names of queues,
 tasks and schedules are kept. A new field is masked unless it is listed here, or its type allows
-only constants.
+only constants. `interpreted_texts` lists the parts of masked texts that the reducers need.
 """
 
 import hashlib
@@ -23,15 +23,19 @@ from cluster.machine.stored.audit.commands import NoteAct, Signed
 from cluster.machine.stored.audit.rows import Entry
 from cluster.machine.stored.cells.commands import CopyDirectory
 from cluster.machine.stored.jobs.commands import ChangeJob, Remade
-from cluster.machine.stored.jobs.requirements import RESOURCE_PREFIX, amount_of
+from cluster.machine.stored.jobs.requirements import RESOURCE_PREFIX, Wants, amount_of
 from cluster.machine.stored.jobs.storage.snapshot_columns import NUMBER_FIELDS, split_payloads
 from cluster.machine.stored.jobs.tables.keys import PageEntry
 from cluster.machine.stored.limits.rows import LimitSubject
 from cluster.machine.stored.tenants.commands import CopyTenants, SetPayloadKey, SetQuotas
-from cluster.machine.stored.workers.capability_labels import TYPES_LABEL
+from cluster.machine.stored.tenants.tables import NO_TENANT
+from cluster.machine.stored.tenants.task_names import task_owner
 from cluster.machine.stored.workers.rows import WorkerSpec
-from quorate.wire.applications import VERSION_LABEL
+from cluster.machine.stored.workflows.output_conditions import STORED_KEY
 from quorate.wire.parsing.encoded_attributes import creator_tags, split_creator
+from quorate.wire.parsing.worker_price_label import parse_price_micros
+
+from . import interpreted_texts as kept
 
 # Fields that stay unmasked, because they hold settings that the state machine or a reader needs.
 UNMASKED_FIELDS = {
@@ -62,8 +66,7 @@ UNMASKED_TYPE_FIELDS = {("CorrectCost", "key"), ("ScheduleEntry", "id")} | {
     ("PutOpenSchedule", "reason"),
     ("PutPipelineSchedule", "reason"),
 }
-# The reducers look up these labels of workers by name.
-UNMASKED_LABELS = (VERSION_LABEL, TYPES_LABEL)
+TYPES_FIELDS = {"types", "payload_types", "output_types", "reply_types", "item_types", "owed_types"}
 NUMERIC_FIELDS = {
     *NUMBER_FIELDS,
     ("MixedGroup", "priorities"),
@@ -83,9 +86,9 @@ UNMASKED_TARGET_PREFIXES = (
 
 WORD = re.compile(rb'\\(?:u[0-9a-fA-F]{4}|.)|[^\s{}\[\]():,."\\*@-]+', re.DOTALL)
 NON_ASCII = re.compile(r"[^\0-\x7f]+")
-TEMPLATE = re.compile(r"(template:)(.+)(@\d+)")
+BETWEEN_SEPARATORS = re.compile(r"[^\x1d-\x1f;|]+")  # These join the parts of keys and contracts.
 ESCAPED = b"\\"
-LITERALS = frozenset((b"true", b"false", b"null"))
+LITERALS = frozenset((b"true", b"false", b"null", STORED_KEY.encode(), NO_TENANT.encode()))
 LETTERS = b"abcdefghijklmnopqrstuvwxyz"
 MIXED_CASE_LETTERS = LETTERS + LETTERS.upper()
 DIGITS = b"123456789"
@@ -112,6 +115,15 @@ def _is_constant(info: inspect.Type) -> bool:
         case inspect.CollectionType(item_type=part) | inspect.Metadata(type=part):
             return _is_constant(part)
     return isinstance(info, inspect.LiteralType | inspect.EnumType | inspect.NoneType)
+
+
+def _mask_groups(match: re.Match[str], mask: Callable[[str], str]) -> str:
+    """Returns the matched text with its groups masked."""
+    text = match.string
+    for group in range(match.re.groups, 0, -1):
+        if match[group]:
+            text = text[: match.start(group)] + mask(match[group]) + text[match.end(group) :]
+    return text
 
 
 class Pseudonymizer:
@@ -148,21 +160,26 @@ class Pseudonymizer:
                 self.tenants.add(command.tenant)
 
     def data(self, value: bytes) -> bytes:
+        if value in kept.JOURNAL_CONSTANTS:
+            return value
+        if (end := kept.job_end_in(value)) is not None:
+            end.error_message = self.of(end.error_message)
+            end.output = msgspec.Raw(self.data(bytes(end.output)))
+            end.output_types = self._mask_types(end.output_types)
+            return msgspec.json.encode(end)
         if value != self._last_masked[0]:
             self._last_masked = value, WORD.sub(self._mask_word, value)
         return self._last_masked[1]
 
     def text(self, value: str) -> str:
-        if value in UNMASKED_LABELS:
-            return value
         if (checksum := self._checksums.get(value)) is not None:
             return checksum
+        if match := kept.ANY_TEXT.fullmatch(value):
+            return _mask_groups(match, self.text)
         if creator := split_creator((value,))[1]:  # a tag that names a job's submitter
             return creator_tags(self.text(creator))[0]
-        # a tag with a job's template and version
-        if (match := TEMPLATE.fullmatch(value)) is not None:
-            return f"{match[1]}{self.text(match[2])}{match[3]}"
-        return self.data(NON_ASCII.sub(self._mask_non_ascii, value).encode()).decode()
+        value = NON_ASCII.sub(self._mask_non_ascii, value)
+        return BETWEEN_SEPARATORS.sub(lambda part: self.data(part[0].encode()).decode(), value)
 
     def _mask_non_ascii(self, match: re.Match[str]) -> str:
         """Replaces non-ASCII text with ASCII letters, preserving the number of characters."""
@@ -170,6 +187,8 @@ class Pseudonymizer:
 
     def name(self, value: str) -> str:
         """Masks only the tenant prefix of a queue, task or schedule name."""
+        if tenant := task_owner(value):
+            return self.text(tenant) + value.removeprefix(tenant)
         tenant, dot, rest = value.partition(".")
         return f"{self.text(tenant)}.{rest}" if dot and tenant in self.tenants else value
 
@@ -237,7 +256,7 @@ class Pseudonymizer:
         if isinstance(value, bytes):
             return self.data(value)
         if isinstance(value, LimitSubject):
-            return value._replace(name=self.name(value.name))
+            return self._mask_subject(value)
         if isinstance(value, list | tuple):
             return type(value)([self._mask_value(each, is_unmasked) for each in value])
         if isinstance(value, dict):
@@ -263,9 +282,7 @@ class Pseudonymizer:
             value = getattr(row, name)
             if isinstance(value, int | float | None) or (kind, name) in NUMERIC_FIELDS:
                 continue
-            changed[name] = self._mask_value(
-                value, name in UNMASKED_FIELDS or (kind, name) in UNMASKED_TYPE_FIELDS
-            )
+            changed[name] = self._mask_attribute(row, name, value)
         if isinstance(row, Signed):
             inner = decode_command(msgspec.Raw(row.command))
             changed["command"] = msgspec.msgpack.encode(self._mask_value(inner, False))
@@ -286,11 +303,42 @@ class Pseudonymizer:
             changed["expected_version"] = self.version_of(row.job_id, row.expected_version)
         return msgspec.structs.replace(row, **changed)
 
+    def _mask_attribute(self, row: Struct, name: str, value: Any) -> Any:
+        if name in kept.BY_FIELD:
+            return self._mask_form(kept.BY_FIELD[name], value)
+        if name in TYPES_FIELDS:
+            return self._mask_types(value)
+        if isinstance(row, Wants) and name != "resources":
+            return tuple(starmap(self._mask_label, value))
+        if name == "name" and getattr(row, "kind", None) == "tenant":
+            return self.text(value)
+        is_unmasked = name in UNMASKED_FIELDS or (type(row).__name__, name) in UNMASKED_TYPE_FIELDS
+        return self._mask_value(value, is_unmasked)
+
+    def _mask_subject(self, subject: LimitSubject) -> LimitSubject:
+        name = self.text(subject.name) if subject.kind == "tenant" else self.name(subject.name)
+        return subject._replace(name=name, value=self.text(subject.value))
+
     def _mask_label(self, name: str, value: str) -> tuple[str, str]:
         """Keeps the amount of a resource, and masks its name as in the jobs that need it."""
         if name.startswith(RESOURCE_PREFIX) and amount_of(value):
             return RESOURCE_PREFIX + self.text(name.removeprefix(RESOURCE_PREFIX)), value
-        return self.text(name), self.text(value)
+        if name in kept.NAME_LABELS or (name in kept.PRICE_LABELS and parse_price_micros(value)):
+            return name, value
+        return self._mask_form(kept.LABEL_NAME, name), self.text(value)
+
+    def _mask_form(self, form: re.Pattern[str], value: str) -> str:
+        match = form.fullmatch(value)
+        return self.text(value) if match is None else _mask_groups(match, self.text)
+
+    def _mask_types(self, value: Any) -> Any:
+        if isinstance(value, list | tuple):
+            return type(value)(map(self._mask_types, value))
+        if isinstance(value, dict):
+            return {self._mask_types(types): offsets for types, offsets in value.items()}
+        if value is None:
+            return None
+        return kept.TYPES_TOKEN.sub(lambda token: token[1] or self.text(token[0]), value)
 
     def _mask_target(self, target: str) -> str:
         kind = next((each for each in UNMASKED_TARGET_PREFIXES if target.startswith(each)), None)

@@ -4,6 +4,7 @@ import json
 import struct
 from collections.abc import Iterator
 from enum import StrEnum
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
 
@@ -14,8 +15,15 @@ from cluster.insight.replay.anonymize_log import NUMERIC_FIELDS, UNMASKED_TYPE_F
 from cluster.insight.replay.incident_file import MaskedState
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
-from cluster.machine.commands import Batch, decode_batch, encode_batch
+from cluster.machine.commands import Batch, SubmitJobs, decode_batch, encode_batch
+from cluster.machine.reducers.jobs.ending.outcome_json_for_dependents import JobEnd
 from cluster.machine.state import State
+from cluster.machine.stored.jobs.requirements import Wants
+from cluster.machine.stored.jobs.rows import JobSpec
+from cluster.machine.stored.limits.rows import Limit, LimitSubject
+from cluster.machine.stored.locks.commands import ReleaseLock
+from cluster.machine.stored.queues.commands import SetControl
+from cluster.machine.stored.workers.rows import WorkerSpec
 
 GOLDEN = Path(__file__).parents[2] / "machine" / "golden"
 
@@ -62,6 +70,96 @@ def test_what_commands_answer_stays_the_same(name: str, begin: int) -> None:
             ):
                 assert shape(one) == shape(other), command
         assert snapshot.load(snapshot.dump(shadow.state)).digest == shadow.state.digest
+
+
+def progress(state: State) -> object:
+    """What results do not show: the states of the jobs, and how many owners each lock has."""
+    tables = state.tables
+    jobs = {job.id: job.state for job in tables.jobs.values()}
+    locks = sorted((len(row.holders), len(row.queue)) for row in tables.locks.rows())
+    return state.next_job_id, jobs, len(tables.dead), locks
+
+
+@pytest.mark.extended
+@pytest.mark.matrix(1)
+def test_the_scripted_run_stays_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The script covers the open feature level, which has no golden log. One export begins with
+    the empty state, and the other begins anew every few entries, to mask the rows of snapshots."""
+    monkeypatch.syspath_prepend(GOLDEN.parent)
+    _, log = import_module("scripted_run").scripted_run()
+    batches = [*map(decode_batch, log)]
+    state = State()
+
+    def export() -> MaskedState:
+        masks = Pseudonymizer()
+        for batch in batches:
+            masks.learn_tenants(batch)
+        return MaskedState(state, masks)
+
+    shadows = {"whole": export()}
+    for index, batch in enumerate(batches):
+        if index % 25 == 0:
+            shadows["recent"] = export()
+        masked = {name: encode_batch(each.masked(batch)) for name, each in shadows.items()}
+        results, _ = apply(state, batch)
+        for name, shadow in shadows.items():
+            masked_results, _ = apply(shadow.state, decode_batch(masked[name]))
+            assert shape(masked_results) == shape(results), (name, index, batch)
+            assert progress(shadow.state) == progress(state), (name, index, batch)
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        "workflow:12/{}",
+        "template:{}@3",
+        "sent-by-tenant:{}",
+        "{}\x1dof job 12 0",
+        "\x1devent {}\x1dof job 12 0",
+        "\x1e{}",
+        "\x1eby={}",
+        "\x1eby=job 12",
+        "{0}\x1f{0}\n\ncache",
+        "settles key",
+        "{};;;;assigned",
+        "\x1dimported 12",
+    ],
+)
+def test_only_the_private_part_of_an_interpreted_text_is_masked(form: str) -> None:
+    masks = Pseudonymizer()
+    assert masks.text(form.format("secret")) == form.format(masks.text("secret"))
+
+
+def test_fields_keep_only_what_reducers_interpret() -> None:
+    masks = Pseudonymizer()
+
+    def rows(text: str) -> list[object]:
+        outcome = JobEnd("12", "work", "failed", 1, "E", text, msgspec.Raw(f'"{text}"'.encode()))
+        labels = {"quorate.once": '["work"]', "pool": text, f"quorate.version.{text}": "true"}
+        return [
+            ReleaseLock(text, f"job 12 at {text} (block 2)"),
+            ReleaseLock(text, f"job 12 {text}"),
+            SubmitJobs([], request_key=f"\x1e{text}.12"),
+            LimitSubject("key", "account", text),
+            LimitSubject("tenant", text),
+            Limit("tenant", text),
+            Limit("tenant", "default"),
+            SetControl("task", f"{text}\x1fwork"),
+            JobSpec("work", payload_types=f'["event",["list",[["{text}",{{"{text}":null}}],0]]]'),
+            WorkerSpec(text, 1, (), (), labels | {"price": text, "price.regular": "1.5/h"}),
+            Wants(requires=(("pool", text), ("quorate.release", "v2"))),
+            msgspec.json.encode(outcome),
+            msgspec.json.encode({"$stored": text}),
+        ]
+
+    assert masks.of(rows("secret")) == rows(masks.text("secret"))
+
+
+@pytest.mark.parametrize("text", ["job 123456", "\x1eorder.123456", '{"id":"123456"}', "price"])
+def test_a_text_of_a_user_that_resembles_an_interpreted_text_is_masked(text: str) -> None:
+    masked = Pseudonymizer().of(ReleaseLock(text, "ann")).name
+    assert "123456" not in masked
+    assert masked != text
 
 
 def test_payloads_that_are_alike_are_masked_once(monkeypatch: pytest.MonkeyPatch) -> None:
