@@ -209,6 +209,8 @@ def _with_gap(app: Scheduler, job: JobRequest, producer: Link) -> IncompleteJob 
         return None
     rest = link.task.signature().rest
     if first.name == rest:
+        if not moved:
+            return link
         raise TaskDefinitionError(
             f"the link {link.name}.job(...) has no parameter before *{rest} for the previous "
             "result. Add one to the task, or pass payload=(...) to do without that result"
@@ -259,10 +261,16 @@ def _result_as_payload(
 def _completed(app: Scheduler, link: IncompleteJob, producer: Link, reference: Any) -> JobRequest:
     task = copy(link.task)
     task.options = {**options_for_later(task)}
-    note = _annotations(app, producer, task, link.parameter, is_spread=False)
+    sent = _result_type(app, producer)
+    if link.parameter == task.signature().rest:
+        note = _source_note(app, producer, task)
+        reference = [reference]
+        sent = sent if sent is Any else GenericAlias(list, (sent,))
+    else:
+        note = _annotations(app, producer, task, link.parameter, is_spread=False)
     check = read_signature(task.function, task.name, comes_later=link.parameter).check_early
     request = task._validated_request(link.arguments, {}, check)
-    result = typed_reference(task, link.parameter, reference, _result_type(app, producer))
+    result = typed_reference(task, link.parameter, reference, sent)
     arguments = {link.parameter: result, **split_object(msgspec.json.encode(request.payload))}
     request.payload = noted_payload(arguments, SourceNote(note), InputNote())
     request.contract = None  # The previous result was not written for this task's parameters.

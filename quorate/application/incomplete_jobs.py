@@ -69,7 +69,7 @@ class IncompleteJob:
         first = task.signature().parameters[:1]
         if not first or is_ended_job(first[0].annotation):
             return None
-        if first[0].name in kwargs or (first[0].name == task.signature().rest and not args):
+        if first[0].name in kwargs:
             return None
         error = PayloadInvalid(f"the link {task.name} has no link before it")
         link = cls._with_gap(task, first[0].name, args, kwargs, error)
@@ -87,7 +87,7 @@ class IncompleteJob:
         signature = task.signature()
         if "payload" in kwargs and "payload" not in signature.names:
             return None
-        if args:
+        if args or parameter == signature.rest:
             args = (PREVIOUS_RESULT, *args)
         else:
             kwargs = {**kwargs, parameter: PREVIOUS_RESULT}

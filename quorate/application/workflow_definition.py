@@ -13,7 +13,6 @@ from .computed_limit_keys import options_for_later
 from .run_inputs import check_field, parameter_names
 from .step_inputs import Place
 from .workflow_steps import BuiltInStep, SubWorkflowStep, TaskStep, WaitStep
-from .workflow_validation import warn_once
 lazy from .run_inputs import RunInput
 lazy from .tasks import Task
 lazy from .workflow_functions import Flow
@@ -115,7 +114,7 @@ class Definition:
                 self._require_argument(place, place.task)
                 continue
             if name := binding.shadowed(place.task, self._fields):
-                self._report_shadowed(place, name, binding.unnamed_source)
+                self._refuse_shadowed(place, name, binding.unnamed_source)
             for name in binding.missing(place.task, self._fields):
                 raise _no_value(place, name)
             for name, value in binding.taken(place.task, self._fields).items():
@@ -129,17 +128,16 @@ class Definition:
         if signature.parameters[0].annotation is Any:
             raise _no_value(place, signature.needed[0])
 
-    def _report_shadowed(self, place: Place, name: str, source: str) -> None:
+    def _refuse_shadowed(self, place: Place, name: str, source: str) -> None:
         """Refuses a keyword that the step would not get. An input without keywords may only happen
         to share the name, as in a pipeline whose steps all call their parameter `data`."""
-        problem = (
-            f"the parameter {name} of step {place.step.id} of {place.flow.name} gets the result of "
-            f"step {source}, although the run has an argument {name}. To get the argument, add a "
-            f"parameter {source} before it. To get the result, rename it to {source}"
-        )
         if self._input.is_call and name in self._input.keywords:
-            raise PayloadInvalid(problem)
-        warn_once(problem)
+            raise PayloadInvalid(
+                f"the parameter {name} of step {place.step.id} of {place.flow.name} gets the "
+                f"result of step {source}, although the run has an argument {name}. To get the "
+                f"argument, add a parameter {source} before it. To get the result, rename it to "
+                f"{source}"
+            )
 
     def steps(self) -> list[Wire]:
         return self._steps(self._flow, places_of(self._flow))

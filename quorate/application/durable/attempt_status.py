@@ -5,7 +5,6 @@ from collections.abc import Collection
 from typing import Any, NoReturn
 
 from ...errors import ReplayDiverged
-from .error_origins import origins_of
 lazy from ..context import Context
 lazy from .background_work import BackgroundWork
 lazy from .open_call import OpenCall
@@ -108,21 +107,6 @@ class AttemptStatus:
 
     def note_mistake(self, error: BaseException) -> None:
         self.mistake = self.mistake or error
-
-    async def halt_for_mistake(self) -> NoReturn:
-        """Refuses a call that follows a wrong use of `ctx`."""
-        self.halted = self.halted or self.mistake
-        await self.stop_after_running_steps(str(self.mistake))
-
-    def take_mistake(self, error: BaseException | None) -> BaseException | None:
-        """Returns the error of a function that has ended with `error`, as if no handler had caught
-        its wrong use of `ctx`."""
-        mistake = self.mistake
-        self.mistake = None
-        if self.halted is mistake:
-            self.halted = None
-        has_escaped = error is not None and any(each is mistake for each in origins_of(error))
-        return error if has_escaped or self.is_interrupted else mistake
 
     @property
     def has_running_step(self) -> bool:

@@ -11,7 +11,7 @@ import msgspec
 
 from ...errors import NonRetryable
 from ...wire.durable import NAME_BYTES_MAX, name_text
-from .mistakes import mistake
+from .mistakes import as_bug
 
 Name = str | int | UUID | date | Enum | tuple["Name", ...]  # As code gives it.
 
@@ -85,23 +85,12 @@ def key_of(name: Name) -> bytes:
         full_name = _as_json(full_name)
     key = msgspec.json.encode(full_name)
     if len(key) > NAME_BYTES_MAX:
-        raise mistake(
+        raise as_bug(
             StepNameError(
                 f"the name of a step has {len(key)} bytes, but at most {NAME_BYTES_MAX} are allowed"
             )
         )
     return key
-
-
-def key_if_valid(text: str) -> bytes | None:
-    """Returns the key for a text, or None if the text is empty or too long for a name."""
-    parts = _PARTS.get()
-    if (
-        not text
-        or len(msgspec.json.encode(_as_json((*parts, text)) if parts else text)) > NAME_BYTES_MAX
-    ):
-        return None
-    return key_of(text)
 
 
 def _is_name(name: object) -> bool:
@@ -126,7 +115,7 @@ def _as_json(name: object) -> Name:
         return str(name)
     if isinstance(name, str | int) and _is_name(name):
         return name
-    raise mistake(
+    raise as_bug(
         StepNameError(
             f"{name!r:.100} cannot be in the name of a step. Use a non-empty string, an integer, a "
             "UUID, a date or an enum member, or a tuple of them"

@@ -29,7 +29,7 @@ from ..attempts.exception_reports import (
 from . import saved_errors
 from . import step_names as names
 from .calls_from_sync_functions import WrongCall
-from .mistakes import mistake
+from .mistakes import as_bug
 lazy from ...clients.job_request_builder import Retry
 
 if TYPE_CHECKING:
@@ -66,14 +66,14 @@ def backoff_of(retry: Retry | str | Mapping[str, Any]) -> RetryRequest:
         fields = dict(retry) if isinstance(retry, Mapping) else msgspec.to_builtins(retry)
         backoff = decoders.convert(fields, RetryRequest)
     except (msgspec.ValidationError, TypeError) as error:
-        raise mistake(
+        raise as_bug(
             WrongCall(
                 f'The retry of a step is invalid ({error}). Write retry="fixed", or '
                 'retry=Retry(strategy="exponential", base_seconds=5, max_seconds=600).'
             )
         ) from None
     if backoff.max_seconds < backoff.base_seconds:
-        raise mistake(
+        raise as_bug(
             WrongCall(
                 f"The retry of a step has max_seconds={backoff.max_seconds:g}, which is less than "
                 "its base_seconds. Pass a larger max_seconds."

@@ -8,7 +8,7 @@ from inspect import CORO_CREATED
 from typing import Any
 
 from ...errors import NonRetryable
-from .mistakes import marked
+from .mistakes import as_bug
 lazy from ..context import Context
 
 PRUNE_AT = 32  # calls that are tracked before the started ones are pruned
@@ -70,7 +70,7 @@ class UnawaitedCalls:
 
     def _raise_mistake(self) -> None:
         if self._mistake:
-            raise marked(
+            raise as_bug(
                 NeverAwaited(
                     f"{self._mistake} did nothing, as it was never awaited: write `await` before "
                     "it. Then `quorate jobs retry ID` resumes from the saved steps"

@@ -1,4 +1,4 @@
-"""A handler cannot hide a wrong use of `ctx`, and ordinary values are no mistakes."""
+"""A handler cannot hide a mistake in a call of `ctx`, but it can handle a bad value."""
 
 import asyncio
 from collections import Counter, defaultdict
@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from first_drafts import PLACES, outcome, running
 
-from quorate import BeginAgain, Context, NonRetryable, Scheduler, SyncContext
+from quorate import BeginAgain, Context, NonRetryable, Scheduler, SyncContext, current
 
 pytestmark = pytest.mark.slow
 
@@ -26,17 +26,104 @@ async def wait_in_step(ctx: Context) -> None:
 
 MISTAKES: dict[str, tuple[Any, str]] = {
     "repeated name": (lambda ctx: ctx.run("first", str, 2), "StepNameError"),
-    "invalid name": (lambda ctx: ctx.run(("mail", None), str), "StepNameError"),
     "wait in a step": (lambda ctx: ctx.run("outer", wait_in_step, ctx), "StepNameError"),
     "no function": (lambda ctx: ctx.run("mail", None), "NonRetryable"),
     "no task": (lambda ctx: ctx.call("mail", str), "NonRetryable"),
     "no timeout": (lambda ctx: ctx.receive("reply"), "WrongCall"),
+    "invalid undo": (lambda ctx: ctx.with_options(undo=lambda: 1), "WrongCall"),
+}
+BAD_VALUES: dict[str, tuple[Any, str]] = {
+    "invalid name": (lambda ctx: ctx.run(("mail", None), str), "StepNameError"),
+    "long name": (lambda ctx: ctx.run(("get", "u" * 1200), str), "StepNameError"),
+    "long question": (lambda ctx: ctx.confirm("x" * 1200, timeout=1, name="q"), "StepRefused"),
+    "invalid topic": (lambda ctx: ctx.receive("reply", topic="", timeout=1), "StepRefused"),
     "endless timeout": (lambda ctx: ctx.event("paid", timeout=None), "StepRefused"),
     "invalid duration": (lambda ctx: ctx.sleep("rest", "soon"), "ValueError"),
     "naive time": (lambda ctx: ctx.sleep("rest", until=datetime(2030, 1, 1)), "WrongCall"),
-    "no duration": (lambda ctx: ctx.sleep("1d"), "WrongCall"),
-    "invalid undo": (lambda ctx: ctx.with_options(undo=lambda: 1), "WrongCall"),
+    "no duration": (lambda ctx: ctx.sleep("rest", None), "WrongCall"),
 }
+WRONG_CALLS = MISTAKES | BAD_VALUES
+
+
+@PLACES
+@pytest.mark.parametrize("kind", [*BAD_VALUES, "large payload"])
+async def test_a_bad_value_can_be_handled(place: str, kind: str) -> None:
+    def declare(app: Scheduler) -> None:
+        @app.task
+        def store(text: str) -> None: ...
+
+        @app.task(name="order")
+        async def order(ctx: Context) -> Any:
+            await ctx.run("first", str, 1)
+            try:
+                if kind == "large payload":
+                    await ctx.call("store", store, "x" * 400_000)
+                else:
+                    await BAD_VALUES[kind][0](ctx)
+            except Exception:
+                await ctx.sleep("later", 15)
+                return await ctx.run("handler", str, "handled")
+
+    async with running(place, declare) as app:
+        assert await outcome(app, await app.submit("order")) == "handled"
+
+
+@pytest.mark.parametrize("kind", ["invalid name", "long question", "repeated name"])
+async def test_steps_in_finally_run_after_a_wrong_call(kind: str) -> None:
+    call, error_type = WRONG_CALLS[kind]
+    done: list[str] = []
+
+    async def order(ctx: Context) -> None:
+        await ctx.run("first", str, 1)
+        try:
+            await call(ctx)
+        finally:
+            await ctx.run("destroy", done.append, "destroy")
+
+    assert (await ended("node", order), done) == (error_type, ["destroy"])
+
+
+async def test_a_handler_of_a_bad_value_may_fail_the_job_on_purpose() -> None:
+    done: list[str] = []
+
+    async def order(ctx: Context) -> None:
+        await ctx.with_options(undo=done.append).run("reserve", str, "release")
+        try:
+            await ctx.run(("ship", ""), str)
+        except Exception as error:
+            await ctx.run("refund", done.append, "refund")
+            raise NonRetryable("refunded") from error
+
+    assert (await ended("node", order), done) == ("NonRetryable", ["refund", "release"])
+
+
+@PLACES
+async def test_gather_skips_only_the_bad_item(place: str) -> None:
+    async def order(ctx: Context) -> list[bool]:
+        calls = (ctx.run(("get", url), len, url) for url in ("a", "u" * 1200, "b"))
+        return [each == 1 for each in await asyncio.gather(*calls, return_exceptions=True)]
+
+    assert await ended(place, order) == [True, False, True]
+
+
+async def test_a_declined_charge_is_repeated_before_the_subscription_ends() -> None:
+    keys: list[str] = []
+
+    def charge() -> None:
+        keys.append(current().step_key)
+        if len(keys) < 3:
+            raise NonRetryable("declined")
+
+    async def order(ctx: Context) -> str:
+        for _ in range(3):
+            try:
+                await ctx.run("charge", charge)
+                return "paid"
+            except NonRetryable:
+                await ctx.sleep("day", 1)
+        return await ctx.run("cancel", str, "cancelled")
+
+    assert (await ended("node", order), len(keys)) == ("paid", 3)
 
 
 @PLACES
@@ -51,9 +138,11 @@ async def test_a_caught_mistake_fails_the_job(place: str, kind: str, continues: 
         with suppress(Exception):
             await call(ctx)
         if continues:
+            await ctx.sleep("suspended", 15)
             await ctx.run("later", done.append, "later")
 
-    assert (await ended(place, order, max_retries=0), done) == (error_type, [])
+    assert await ended(place, order, max_retries=0) == error_type
+    assert done == (["later"] if continues else [])
 
 
 @PLACES
@@ -69,24 +158,24 @@ async def test_gather_and_plain_functions_do_not_hide_a_mistake(place: str) -> N
 
     def without_steps(ctx: SyncContext) -> None:
         with suppress(Exception):
-            ctx.with_options(progress_timeout=0).run("mail", str)
+            ctx.receive("reply")  # type: ignore[call-arg]
 
     assert await ended(place, gathering) == "StepNameError"
     assert await ended(place, looping) == "StepNameError"
     assert await ended(place, without_steps) == "WrongCall"
 
 
-@pytest.mark.parametrize("kind", [kind for kind in MISTAKES if kind != "wait in a step"])
+@pytest.mark.parametrize("kind", [kind for kind in WRONG_CALLS if kind != "wait in a step"])
 async def test_a_mistake_starts_no_undo(kind: str) -> None:
     undone: list[str] = []
 
     async def order(ctx: Context) -> None:
         await ctx.with_options(undo=undone.append).run("first", str, 1)
-        await MISTAKES[kind][0](ctx)
+        await WRONG_CALLS[kind][0](ctx)
 
     def plain_order(ctx: SyncContext) -> None:
         ctx.with_options(undo=undone.append).run("first", str, 1)
-        MISTAKES[kind][0](ctx)
+        WRONG_CALLS[kind][0](ctx)
 
     assert (await ended("node", order), undone) == ("stopped", [])
     assert (await ended("node", plain_order), undone) == ("stopped", [])
@@ -126,7 +215,7 @@ async def test_a_mistake_in_the_first_call_of_a_child_starts_no_undo_of_its_call
 
 @pytest.mark.parametrize("kind", ["invalid name", "no timeout"])
 async def test_a_mistake_in_the_first_call_fails_a_job_without_undos(kind: str) -> None:
-    call, error_type = MISTAKES[kind]
+    call, error_type = WRONG_CALLS[kind]
 
     async def order(ctx: Context) -> None:
         await asyncio.sleep(1)  # The worker's link is connected by now.
@@ -162,8 +251,8 @@ async def test_a_caught_name_error_starts_no_undo() -> None:
         await ctx.with_options(undo=undone.append).run("charge", str, 1)
         try:
             await ctx.run("charge", str, 2)
-        except Exception:
-            await ctx.run("cancel", undone.append, "handler")
+        except Exception as error:
+            raise NonRetryable("declined") from error
 
     assert (await ended("node", order), undone) == ("stopped", [])
 

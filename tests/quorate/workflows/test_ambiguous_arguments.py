@@ -1,6 +1,8 @@
 """A step or link never silently gets another value than its code suggests."""
 
 from collections.abc import Iterator
+from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -45,9 +47,62 @@ async def test_a_pipeline_may_use_one_name_for_its_data(
         return data.upper()
 
     assert await (await flow.submit(" a ")).result() == "A"
-    assert "rename it to clean" in caplog.text
+    assert not caplog.text
     with pytest.raises(PayloadInvalid, match="rename it to clean"):
         await flow.submit(data=" a ")
+
+
+@dataclass
+class Order:
+    is_paid: bool = False
+
+
+async def test_a_pipeline_passes_on_its_class(
+    app: Scheduler, caplog: pytest.LogCaptureFixture
+) -> None:
+    flow = app.workflow("checkout")
+
+    @flow.task
+    def pay(order: Order) -> Order:
+        return Order(is_paid=True)
+
+    @flow.task(after=pay)
+    def ship(order: Order) -> bool:
+        return order.is_paid
+
+    assert await (await flow.submit(order=Order())).result() is True
+    assert await (await flow.submit(Order())).result() is True
+    assert not caplog.text
+
+
+async def test_varargs_get_the_previous_result_beside_keywords(app: Scheduler) -> None:
+    @app.task
+    def price(n: int) -> Decimal:
+        return Decimal(n)
+
+    @app.task
+    def title(n: int) -> str:
+        return f"report {n}"
+
+    @app.task
+    def join(*parts: Any, sep: str = ",") -> str:
+        return sep.join([*parts, "end"])
+
+    @app.task
+    def scale(*amounts: Decimal, by: int) -> Decimal:
+        return amounts[0] * by
+
+    @app.task
+    def ping() -> None: ...
+
+    async def result(*links: Any) -> Any:
+        return await (await app.chain(*links).submit()).result()
+
+    assert await result(title.job(1), join.job()) == "report 1,end"
+    assert await result(title.job(1), join.job(sep=";")) == "report 1;end"
+    assert await result(price.job(2), scale.job(by=3)) == Decimal(6)
+    assert await result(ping.job(), join.job(sep=";")) == "end"
+    assert await result(title.job(1), join.job(payload={"sep": ";"})) == "end"
 
 
 async def test_a_first_step_needs_its_argument(app: Scheduler) -> None:
