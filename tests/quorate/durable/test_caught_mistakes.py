@@ -61,7 +61,8 @@ async def test_a_bad_value_can_be_handled(place: str, kind: str) -> None:
                 else:
                     await BAD_VALUES[kind][0](ctx)
             except Exception:
-                await ctx.sleep("later", 15)
+                if kind in BAD_VALUES:  # A refusal by the cluster is not saved for a replay.
+                    await ctx.sleep("later", 15)
                 return await ctx.run("handler", str, "handled")
 
     async with running(place, declare) as app:
