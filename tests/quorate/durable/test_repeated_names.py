@@ -504,7 +504,7 @@ async def test_no_mistake_in_a_name_runs_an_undo(place: str, form: str, name: An
     async def order(ctx: Context) -> None:
         await ctx.with_options(undo=refunds.append).run("charge", int)
         try:
-            await ctx.run("" if name == "wrap" else name, use)
+            await ctx.run("charge" if name == "wrap" else name, use)
         except Exception as error:
             if name == "wrap":
                 raise NonRetryable("not shipped") from error
@@ -512,7 +512,7 @@ async def test_no_mistake_in_a_name_runs_an_undo(place: str, form: str, name: An
 
     def plain(ctx: SyncContext) -> None:
         ctx.with_options(undo=refunds.append).run("charge", int)
-        ctx.run("" if name == "wrap" else name, use)
+        ctx.run("charge" if name == "wrap" else name, use)
 
     assert (await ended(place, plain if form == "plain" else order), refunds) == ("stopped", [])
 
