@@ -16,13 +16,17 @@ export const TIMER_MS_MAX = 2 ** 31 - 1;
 /** A text such as `"30s"` or `"2 weeks"`, or a number of milliseconds. */
 export type Duration = number | `${number}${keyof typeof UNIT_MS}` | `${number} ${keyof typeof WORD_MS}${"" | "s"}`;
 
+export class InvalidDuration extends TypeError {}
+
 /** Converts a duration to milliseconds. A negative duration counts as 0. */
 export function toMs(duration: Duration): number {
   const [, count, word, letter] = /^(.+?)(?: ([a-z]{3,}?)s?|(ms|[smhdw]))$/.exec(String(duration)) ?? [];
   const unitMs = { ...UNIT_MS, ...WORD_MS }[(word ?? letter) as Unit];
   const ms = typeof duration === "number" ? duration : Number(count) * unitMs;
   if (!Number.isFinite(ms)) {
-    throw new TypeError(`${duration} is not a duration. Write "30s", "5m", "2h", "14d" or a number of milliseconds.`);
+    throw new InvalidDuration(
+      `${duration} is not a duration. Write "30s", "5m", "2h", "14d" or a number of milliseconds.`,
+    );
   }
   return Math.max(ms, 0);
 }

@@ -57,9 +57,7 @@ test("a password that is an ordinary word is refused in a result, but not in a r
 });
 
 const WRONG_CALLS: Record<string, (ctx: Context) => Promise<unknown>> = {
-  "an empty name": (ctx) => ctx.run("", () => 1),
   "no timeout": (ctx) => ctx.event("paid", undefined as never),
-  "a wrong duration": (ctx) => ctx.sleep("pause", "soon" as never),
   "a wait inside a step": (ctx) => ctx.run("outer", () => ctx.sleep("inner", 1)),
 };
 
@@ -134,18 +132,22 @@ test("a client inside a task sends no secret of its job, and other callers are n
   assert.equal(bodies.length, 2);
 });
 
-test("a timer that wins before its rival has started stops the job too", async (context) => {
-  const reading = Promise.withResolvers<void>();
-  const { link, moves, ended } = start(async (_, ctx) => {
-    await Promise.race([ctx.run("quote", () => 1), nextTurn()]);
-    reading.resolve();
-    await ctx.run("tell", () => 1);
-  });
-  const send = link.sendMoves.bind(link);
-  context.mock.method(link, "sendMoves", (texts: string[]) => reading.promise.then(() => send(texts)));
+test("a replay waits only for a limited time for a call that changed code makes later", async (context) => {
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  const steps = (ctx: Context) => ["a", "b", "c"].map((name) => () => ctx.run(name, () => name));
+  const { attempt, link, ended } = start((_, ctx) => Promise.all(steps(ctx).map((step) => step())));
   await ended;
-  assert.match(link.end!.body.error!, /"tell" was not started/);
-  assert.doesNotMatch(moves.join(), /tell/);
+  link.end = undefined;
+  const changed = task("t", async (_, ctx) => {
+    for (const step of steps(ctx)) await step();
+  });
+  const job = { ...attempt.job, attempt: 2, has_steps: true, timeout_seconds: 0 };
+  void new Attempt(job, changed, attempt.host).run();
+  await settle();
+  assert.equal(link.end, undefined);
+  context.mock.timers.tick(60_000);
+  await settle();
+  assert.equal(link.end!.verb, "complete");
 });
 
 test("progress restarts the progress timeout, and a wait pauses it", async (context) => {

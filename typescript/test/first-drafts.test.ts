@@ -284,12 +284,36 @@ test("a result in the external store fails the job, and reaches no handler", asy
   assert.deepEqual(seen, []);
 });
 
-const MISTAKES: Record<string, (ctx: Context) => Promise<unknown>> = {
+const BAD_DATA: Record<string, (ctx: Context) => Promise<unknown>> = {
   "an empty name": (ctx) => ctx.run(["mail", ""], () => 1),
-  "a promise as a step": (ctx) => ctx.run("mail", Promise.resolve() as never),
+  "a missing part of a name": (ctx) => ctx.receive(["mail", undefined as never], { timeout }),
+  "a long question": (ctx) => ctx.confirm("?".repeat(1_200), { timeout }),
   "a wrong duration": (ctx) => ctx.sleep("pause", "soon" as never),
-  "a wait without a timeout": (ctx) => ctx.receive("ok", undefined as never),
+  "a wrong timeout": (ctx) => ctx.event("paid", { timeout: "soon" as never }),
   "a payload that is not JSON": (ctx) => ctx.call("call", "other", new Map()),
+};
+
+for (const [data, make] of Object.entries(BAD_DATA)) {
+  test(`bad data reaches the handlers, and otherwise fails the job without retries: ${data}`, async () => {
+    const effects: string[] = [];
+    const cleans = task("cleans", async (_, ctx) => {
+      await make(ctx).catch(() => ctx.run("skip", () => effects.push("skip")));
+      await ctx.sleep("later", "1d");
+      try {
+        effects.push("try");
+        await make(ctx);
+      } finally {
+        await ctx.run("destroy", () => effects.push("destroy"));
+      }
+    });
+    await assert.rejects(runTask(cleans), /name of a step|not a duration|not JSON/);
+    assert.deepEqual(effects, ["skip", "try", "destroy"]);
+  });
+}
+
+const MISTAKES: Record<string, (ctx: Context) => Promise<unknown>> = {
+  "a promise as a step": (ctx) => ctx.run("mail", Promise.resolve() as never),
+  "a wait without a timeout": (ctx) => ctx.receive("ok", undefined as never),
   "a wait inside a step": (ctx) => ctx.run("outer", () => ctx.sleep("inner", 1)),
 };
 

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Context, ReplayDiverged, task } from "../src/index.ts";
+import { type Context, ReplayDiverged, RetryLater, task } from "../src/index.ts";
 import { runTask } from "../src/testing.ts";
 
 const timeout = "30d";
@@ -30,19 +30,21 @@ const LIMITS: Record<string, (start: () => Promise<unknown>, ms: number) => Prom
   "timer first": (start, ms) => Promise.any([late(ms), start()]),
   helper: (start, ms) => Promise.race([(async () => await start())(), late(ms)]),
   wrapper: (start, ms) => wrapped(start(), ms),
+  "late start": (start, ms) => Promise.race([Promise.resolve().then(start), late(ms)]),
 };
 
 for (const [style, limit] of Object.entries(LIMITS)) {
-  test(`a timer that wins stops the job before the next step: ${style}`, async () => {
+  test(`a timer that has won wins in every replay: ${style}`, async () => {
     const effects: unknown[] = [];
     const quotes = task("quotes", async (_, ctx) => {
       const release = Promise.withResolvers<void>();
       const price = await limit(() => ctx.run("quote", () => release.promise), 20);
-      release.resolve();
-      await ctx.run("tell", () => effects.push(price));
+      await ctx.run("tell", () => release.resolve(void effects.push(price)));
+      await ctx.sleep("pause", "1d");
+      await ctx.run("bill", () => effects.push(price));
     });
-    await assert.rejects(runTask(quotes), /"tell" was not started.*ctx.sleep/);
-    assert.deepEqual(effects, []);
+    await runTask(quotes);
+    assert.deepEqual(effects, ["late", "late"]);
   });
 
   test(`a timer that loses stops nothing: ${style}`, async () => {
@@ -53,12 +55,53 @@ for (const [style, limit] of Object.entries(LIMITS)) {
     });
     assert.equal(await runTask(quotes), "live");
   });
+}
 
-  test(`a suspension does not lose a timer in silence: ${style}`, async () => {
-    const waits = task("waits", (_, ctx) => limit(() => ctx.receive("ok", { timeout }), 60_000));
-    await assert.rejects(runTask(waits), /competes with setTimeout/);
+const NEXT_CALLS: Record<string, (ctx: Context) => Promise<unknown>> = {
+  sleep: (ctx) => ctx.sleep("next", "1d"),
+  wait: (ctx) => ctx.receive("next", { timeout }),
+  "step with a retry": (ctx) => ctx.run("next", () => ctx.attempt > 1 || Promise.reject(new RetryLater("1h"))),
+};
+
+for (const [kind, next] of Object.entries(NEXT_CALLS)) {
+  test(`a timer wins again against a helper with several steps, before a ${kind}`, async () => {
+    const winners = new Set();
+    const quotes = task("quotes", async (_, ctx) => {
+      const release = Promise.withResolvers<void>();
+      const second = Promise.withResolvers<void>();
+      const helper = async () => {
+        await ctx.run("first", () => 1);
+        second.resolve();
+        await ctx.run("second", () => release.promise);
+      };
+      winners.add(await Promise.race([helper(), second.promise.then(() => late(20))]));
+      release.resolve();
+      await next(ctx);
+    });
+    await runTask(quotes);
+    assert.deepEqual([...winners], ["late"]);
   });
 }
+
+test("timers that decide nothing stop nothing", async () => {
+  const pool = task("pool", async (_, ctx) => {
+    const running = new Set<Promise<unknown>>();
+    for (const item of [1, 30, 2, 31]) {
+      const work = ctx.run(["work", item], () => sleep(item)).finally(() => ctx.log("done"));
+      const ticker = setInterval(() => ctx.progress(0.5), 1);
+      const slot: Promise<unknown> = work
+        .then(() => sleep(2))
+        .then(() => (clearInterval(ticker), running.delete(slot)));
+      if (running.add(slot).size === 2) await Promise.race(running);
+    }
+    await Promise.all(running);
+    const slow = ctx.run("slow", () => sleep(20, "done"));
+    while (await Promise.race([slow.then(() => false), sleep(2, true)])) ctx.progress(0.5);
+    await ctx.sleep("pause", "1d");
+    return slow;
+  });
+  assert.equal(await runTask(pool), "done");
+});
 
 test("timers that compete with no call stop nothing", async () => {
   const staggers = task("staggers", async (_, ctx) => {

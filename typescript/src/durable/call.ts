@@ -1,6 +1,5 @@
 /** The promise of a durable call, or of a callback on one. It knows its readers and its races. */
 import { AsyncLocalStorage } from "node:async_hooks";
-import { currentTick } from "./ticks.ts";
 
 /** The latest call of the running branch of the code. An async function keeps it across its awaits. */
 export const lastCall = new AsyncLocalStorage<Call<unknown> | undefined>();
@@ -10,17 +9,11 @@ export interface Race {
 }
 
 export class Call<Result> extends Promise<Result> {
-  /** The latest tick in which any call has ended. */
-  static lastEndTick = 0;
   /** The call that the same branch has made before this one. */
   previous: Call<unknown> | undefined;
   isOpen = true;
-  /** Whether the running code has just passed on both the result and the error, as a wrapper with a timeout does. */
-  isJustForwarded = false;
   /** It is called when the call gets another reader or enters a race. */
   onRead: (() => void) | undefined;
-  /** Whether the code that has made the call still runs, without an `await` in between. */
-  #isNew = true;
   readonly #races: Race[] = [];
   /** The promises that `then` has returned. `await` and `Promise.all` call it too. */
   readonly #readers: Call<unknown>[] = [];
@@ -32,17 +25,10 @@ export class Call<Result> extends Promise<Result> {
   /** Code may await a call later, or lose interest after a race. Its error must not end the process then. */
   static of<Result>(work: () => Promise<Result>): Call<Result> {
     const call = new Call<Result>((resolve, reject) => {
-      const end = () => {
-        call.isOpen = false;
-        Call.lastEndTick = currentTick();
-      };
+      const end = () => (call.isOpen = false);
       void lastCall.run(undefined, () => Promise.try(work).finally(end).then(resolve, reject));
     });
     call.watch().catch(() => {});
-    queueMicrotask(() => {
-      call.#isNew = false;
-      call.isJustForwarded = false;
-    });
     call.previous = lastCall.getStore();
     lastCall.enterWith(call);
     return call;
@@ -84,7 +70,6 @@ export class Call<Result> extends Promise<Result> {
     const reader = new Call<Value | Fallback>((resolve) => resolve(result));
     reader.onRead = () => this.onRead?.();
     this.#readers.push(reader);
-    this.isJustForwarded ||= this.#isNew && Boolean(onValue && onError);
     this.onRead?.();
     return reader;
   }

@@ -1,13 +1,13 @@
 /** One attempt of a durable function: it matches calls with saved records, and suspends an idle function. */
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setTimeout as sleep } from "node:timers/promises";
-import { NonRetryable, ReplayDiverged, RetryLater, Stopped } from "../errors.ts";
+import { TIMER_MS_MAX } from "../durations.ts";
+import { NonRetryable, PayloadInvalid, ReplayDiverged, RetryLater, Stopped } from "../errors.ts";
 import { encode } from "../json.ts";
 import { JOB_LOST, type Move, type MoveAnswer, NO_ROOM, type StepView } from "../wire.ts";
 import type { Attempt } from "../worker/attempt.ts";
 import type { Inbox } from "./inbox.ts";
 import { CHECKPOINT_READ, Journal, type SavedRecord } from "./journal.ts";
-import { UNSAVED_RACE } from "./outside-timers.ts";
 import { type Parked, type Policy, Sequencer } from "./sequencer.ts";
 import { Unawaited } from "./unawaited.ts";
 
@@ -23,6 +23,10 @@ const HOLDING_STAY_MS = 50; // It stays for this long if other jobs need what it
 const AWAY_MS_MIN = 2_000; // A shorter wait is not worth a suspension.
 const AWAY_SECONDS_MAX = 10 * 365 * 86_400;
 const FULL_PAUSE_MS = 1_000;
+/** The cluster refuses these moves for their data, such as a large payload or a long question. */
+const MOVES_WITH_DATA = ["call", "wait", "receive", "sleep"];
+const NOT_FOR_DATA = ["forbidden", "feature_level", "too_many_steps"];
+const REFUSED = "(refused)";
 
 /** What the cluster needs to know about a result, for the preview of a repair. */
 export const KNOWN = { random: 1, noKeyRead: 3, keyRead: 4, publicIdRead: 5, time: 6 };
@@ -51,6 +55,11 @@ export function nameText(name: unknown): string {
   return `"${plainName(name)}"`;
 }
 
+/** Whether the record says that the cluster has refused a wait or a call. */
+function isRefusal({ status, result }: Outcome): boolean {
+  return status === "failed" && (result as { type?: string } | null)?.type === REFUSED;
+}
+
 /** Whether the record has the result of its call, rather than a start or a failed try. */
 function isFinal({ kind, status, result }: StepView): boolean {
   return kind === "sleep" ? result === true : status !== "waiting" && status !== "retrying";
@@ -76,6 +85,12 @@ export class DurableFunction implements Policy {
   #checkpointKept: Promise<unknown> | undefined;
   #policyTimer: NodeJS.Timeout | undefined;
   #mistake: Error | undefined;
+  /** Whether the replay has reached a call that has no result yet. */
+  #hasOpenRecord = false;
+  /** The replay waits for this saved call until this time. */
+  #expected: { key: string; until: number } | undefined;
+  /** Whether the code has changed the order of its calls, so that the replay no longer waits for them. */
+  #isReordered = false;
   #isLive = false;
   #isWoken = false;
 
@@ -112,7 +127,7 @@ export class DurableFunction implements Policy {
     const isValid =
       parts.length && parts.every((part) => (typeof part === "string" ? part : Number.isSafeInteger(part)));
     if (!isValid || Buffer.byteLength(encode(name)) > NAME_BYTES_MAX) {
-      throw new NonRetryable(
+      throw new PayloadInvalid(
         `The name of a step must be a string, an integer or a list of them, with 1 to ${NAME_BYTES_MAX} bytes and no empty string.`,
       );
     }
@@ -122,8 +137,6 @@ export class DurableFunction implements Policy {
       throw error;
     }
     this.attempt.secrets.requireNone(encode(name), "The name of a step");
-    if (this.attempt.timers.hasWinner)
-      this.sequencer.halt(new ReplayDiverged(`${nameText(name)} was not started. ${UNSAVED_RACE}`));
     const count = (this.#uses.get(encode(parts)) ?? 0) + 1;
     this.#uses.set(encode(parts), count);
     return count === 1 ? name : [...parts, `(repeat ${count})`];
@@ -134,19 +147,25 @@ export class DurableFunction implements Policy {
     return !this.isReplaying || this.journal.unreached.has(encode(name));
   }
 
-  /** Returns the saved outcome of a call, or else that of `work`, which gets the call's unfinished record. */
-  async call(name: Name, kinds: StepView["kind"][], work: (begun?: SavedRecord) => Promise<Outcome>): Promise<Outcome> {
+  /** Returns the saved outcome of a call, or else that of `work`, which gets its `began` and its unfinished record. */
+  async call(
+    name: Name,
+    kinds: StepView["kind"][],
+    work: (began: number, begun?: SavedRecord) => Promise<Outcome>,
+  ): Promise<Outcome> {
     if (!kinds.includes("sleep")) this.callCount++;
     await this.#loaded;
     if (this.attempt.signal.aborted) this.sequencer.halt(this.attempt.signal.reason);
     const record = this.journal.reach(name);
-    if (record && !kinds.includes(record.kind)) {
+    if (record && !kinds.includes(record.kind) && !isRefusal(record)) {
       this.#diverge(`${nameText(name)} was the name of another kind of call (${record.kind}) in an earlier attempt.`);
     }
     if (record && isFinal(record)) return this.sequencer.turn(record);
+    this.#hasOpenRecord ||= record !== undefined;
+    const began = this.sequencer.lagsAt ?? this.journal.count;
     return this.sequencer.run(
       name,
-      AsyncLocalStorage.bind(() => work(record)),
+      AsyncLocalStorage.bind(() => work(began, record)),
     ); // A step keeps its caller's trace.
   }
 
@@ -165,7 +184,24 @@ export class DurableFunction implements Policy {
     return new Promise(() => {});
   }
 
-  /** Sends a move, and repeats it while the cluster has no room. Any other refusal halts the function. */
+  /** Opens a wait or a call. If the cluster refuses it, the refusal is saved, so that every replay gets it too. */
+  async open(move: Move): Promise<Outcome | undefined> {
+    const { code, detail } = await this.send(move);
+    if (!code || code === "news") return undefined;
+    const error = new NonRetryable(`The cluster has refused ${nameText(move.name)}: ${detail}`);
+    const result = { ...this.attempt.describe(error), type: REFUSED, step: plainName(move.name) };
+    const { number } = await this.send({ kind: "failed", name: move.name, began: move.began, value: result });
+    if (!number) throw error;
+    return { number, status: "failed", result };
+  }
+
+  /** Throws the error of a refused wait or call. */
+  requireAccepted(outcome: Outcome | null): void {
+    if (!outcome || !isRefusal(outcome)) return;
+    throw new PayloadInvalid((outcome.result as { message: string }).message);
+  }
+
+  /** Sends a move, and repeats it while the cluster has no room. Only `open` gets other refusals without an error. */
   async send(move: Move): Promise<MoveAnswer> {
     for (;;) {
       if (this.attempt.isAbandoned) throw new Stopped("lost");
@@ -182,6 +218,7 @@ export class DurableFunction implements Policy {
       if (code === "lock_circle")
         throw new ReplayDiverged(`The call ${nameText(move.name)} was not made, because ${answer.detail}.`);
       if (code === "again") continue;
+      if (MOVES_WITH_DATA.includes(move.kind) && !NO_ROOM.has(code) && !NOT_FOR_DATA.includes(code)) return answer;
       if (!NO_ROOM.has(code))
         throw new NonRetryable(`The cluster has refused ${nameText(move.name ?? move.kind)}: ${answer.detail}`);
       if (move.kind === "call") {
@@ -247,10 +284,9 @@ export class DurableFunction implements Policy {
   mayStart(firstName: unknown, isActive: boolean): boolean {
     if (this.isReplaying) {
       // Another branch of the code may still be on its way to the saved work.
-      this.#policyTimer = setTimeout(
-        () => this.#divergeBefore(`start ${nameText(firstName)}`),
-        this.attempt.host.replayPatienceMs,
-      );
+      // If a call is still open, a timer may have won against it.
+      const patienceMs = this.attempt.host.replayPatienceMs + (this.#hasOpenRecord ? this.#timerMsLeft(0) : 0);
+      this.#policyTimer = setTimeout(() => this.#divergeBefore(`start ${nameText(firstName)}`), patienceMs);
       return false;
     }
     if (this.attempt.host.isStopping && this.hasProgress) {
@@ -260,6 +296,17 @@ export class DurableFunction implements Policy {
     this.#isLive = true;
     if (this.#isWoken) this.wake();
     return true;
+  }
+
+  mayReturn(place: number): boolean {
+    const next = this.journal.overlaps.next(this.journal.unreached);
+    if (!next || next.began >= place || this.#isReordered) return true;
+    const giveUp = () => {
+      this.#isReordered = true;
+      this.sequencer.schedule();
+    };
+    this.#policyTimer = setTimeout(giveUp, this.#timerMsLeft(STAY_MS + AWAY_MS_MIN));
+    return false;
   }
 
   onIdle(waits: Parked[]): void {
@@ -273,17 +320,23 @@ export class DurableFunction implements Policy {
     const usualAt = due - now - stayMs < AWAY_MS_MIN ? Infinity : now + stayMs;
     const leaveAt = mustLeave ? now : Math.min(usualAt, halfTimeAt);
     if (leaveAt > now + STAY_MS + AWAY_MS_MIN) return;
-    const leave = () => {
-      if (!this.attempt.timers.isCompeting) void this.sequencer.pausedFor(() => this.#leave(waits));
-      else if (mustLeave || leaveAt === halfTimeAt) this.sequencer.halt(new ReplayDiverged(UNSAVED_RACE));
-      else this.onIdle(waits); // A suspension would lose the timer.
-    };
+    const leave = () => void this.sequencer.pausedFor(() => this.#leave(waits));
     this.#policyTimer = setTimeout(leave, Math.max(leaveAt - now, 0));
   }
 
   onChange(): void {
     clearTimeout(this.#policyTimer);
     this.attempt.noteProgress();
+  }
+
+  /** Returns for how long a timer of unchanged code may still delay the next saved call. */
+  #timerMsLeft(marginMs: number): number {
+    const { overlaps, unreached } = this.journal;
+    const next = overlaps.next(unreached)!;
+    const now = performance.now();
+    if (this.#expected?.key !== next.key) this.#expected = { key: next.key, until: now + overlaps.delayMs(next) };
+    const until = Math.min(this.#expected.until + marginMs, this.attempt.halfTimeAt);
+    return Math.min(Math.max(until - now, 0), TIMER_MS_MAX / 2);
   }
 
   async #leave(waits: Parked[]): Promise<void> {

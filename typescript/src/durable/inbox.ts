@@ -15,7 +15,6 @@ import type { Move } from "../wire.ts";
 import { Call, lastCall } from "./call.ts";
 import { type DurableFunction, type Name, nameText, type Outcome } from "./function.ts";
 import { onRead, onSettled } from "./promise-hooks.ts";
-import { currentTick } from "./ticks.ts";
 import type { Waits } from "./waits.ts";
 
 interface Wait {
@@ -63,10 +62,11 @@ export class Inbox {
         if (record && (call.isUnwanted || this.#isSuspect(call))) this.#late.add(ended);
         resolve(record);
       }, reject);
-    const startTick = currentTick();
+    let isNew = true;
+    queueMicrotask(() => process.nextTick(() => (isNew = false))); // This follows all pending promise callbacks.
     call.onRead = () => {
       // The first reader belongs to the branch that has made the call. A later one wants the result.
-      if (currentTick() !== startTick) for (const suspects of this.#suspects.values()) suspects.delete(call);
+      if (!isNew) for (const suspects of this.#suspects.values()) suspects.delete(call);
       this.#late.delete(wait);
       if (wait.takeover.signal.aborted) wait = this.#begin(name, move, call);
       void deliver(wait);

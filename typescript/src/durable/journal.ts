@@ -9,6 +9,7 @@ import { ReplayDiverged } from "../errors.ts";
 import { encode } from "../json.ts";
 import type { Assignment, Move, MoveAnswer, StepsPage, StepView } from "../wire.ts";
 import type { Link } from "../worker/link.ts";
+import { Overlaps } from "./overlaps.ts";
 import { StepKeys } from "./step-keys.ts";
 
 /** A record, with the time on the monotonic clock at which its sleep, wait or backoff ends. */
@@ -33,6 +34,7 @@ export const AT_CHECKPOINT = "(at checkpoint";
 
 export class Journal {
   readonly keys = new StepKeys();
+  readonly overlaps = new Overlaps();
   /** The latest record of each name that the replay has yet to reach, by the name's JSON. */
   readonly unreached = new Map<string, SavedRecord>();
   /** The same for the records that a repair or a later checkpoint lets the replay leave out. */
@@ -73,6 +75,7 @@ export class Journal {
   /** Reads what earlier attempts have saved. Returns a move that must be sent before any other. */
   async load(): Promise<Move | undefined> {
     const page = await this.#read(false, (record) => {
+      this.overlaps.note(record);
       if (this.keys.note(record) || record.kind === "clean_up" || record.kind === "cancellation") return;
       const [first] = [record.name].flat();
       if (first === OPTIONAL) return this.#makeOptional(record.result as string[]);

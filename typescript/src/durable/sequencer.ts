@@ -9,11 +9,11 @@
  * Invariants:
  * - The code gets one result for each turn of the event loop, in the order of the journal. So a replay
  *   makes its calls in the same order, and `Promise.race` has the same winner.
+ * - A replay gets a result only after the calls that began before that result (overlaps.ts).
  * - A held call has had no effect. It starts only when the replay has reached all saved work.
  * - After `halt`, no call starts or returns. The code sees no exception, so it cannot swallow the halt.
  */
 import { TIMER_MS_MAX } from "../durations.ts";
-import { outsideTask } from "./promise-hooks.ts";
 
 export interface Parked {
   due: number;
@@ -26,9 +26,11 @@ export interface Parked {
 export interface Policy {
   /** Returns whether the held calls may start. If not, the policy halts the function or calls `schedule` later. */
   mayStart(firstName: unknown, isActive: boolean): boolean;
+  /** Returns whether the code may get the record with this number. If not, the policy calls `schedule` later. */
+  mayReturn(place: number): boolean;
   /** All open calls are parked. */
   onIdle(waits: Parked[]): void;
-  /** Something has happened, so an earlier `onIdle` or `mayStart` is out of date. */
+  /** Something has happened, so an earlier `onIdle`, `mayStart` or `mayReturn` is out of date. */
   onChange(): void;
 }
 
@@ -44,6 +46,7 @@ export class Sequencer {
   readonly #parked = new Map<Parked, () => void>();
   #active = 0;
   #pauses = 0;
+  #lastPlace = 0;
   #isScheduled = false;
   #timer: NodeJS.Timeout | undefined;
 
@@ -58,6 +61,11 @@ export class Sequencer {
 
   get hasOpenCalls(): boolean {
     return this.#held.length + this.#ready.length + this.#parked.size + this.#active > 0;
+  }
+
+  /** The number of the last record that the code has got, if further results wait for their turn. */
+  get lagsAt(): number | undefined {
+    return this.#ready.length ? this.#lastPlace : undefined;
   }
 
   /** Does new work once it may start, and returns its record in turn. If the work throws, the function halts. */
@@ -116,7 +124,7 @@ export class Sequencer {
   schedule(): void {
     this.#policy.onChange();
     clearTimeout(this.#timer);
-    if (!this.#isScheduled) outsideTask(() => setImmediate(() => this.#advance()));
+    if (!this.#isScheduled) setImmediate(() => this.#advance());
     this.#isScheduled = true;
   }
 
@@ -128,7 +136,10 @@ export class Sequencer {
       return;
     } else if (this.#ready.length) {
       this.#ready.sort((a, b) => b.place - a.place);
-      this.#ready.pop()!.deliver();
+      if (!this.#policy.mayReturn(this.#ready.at(-1)!.place)) return;
+      const { place, deliver } = this.#ready.pop()!;
+      this.#lastPlace = Math.max(this.#lastPlace, place);
+      deliver();
       this.schedule();
     } else if (this.#held.length) {
       if (!this.#policy.mayStart(this.#held[0]!.name, this.isActive)) return;

@@ -95,7 +95,9 @@ export class Steps {
       known,
     };
     const token = known ? { isTaken: true } : this.#token;
-    const outcome = await this.#function.call(name, ["step"], (begun) => this.#runTries(plan, token, begun));
+    const outcome = await this.#function.call(name, ["step"], (began, begun) =>
+      this.#runTries(plan, token, began, begun),
+    );
     token.isTaken = true;
     if (outcome.status === "completed") return restoreValue(outcome.result, attempt.task.errors);
     const error = restoreError(outcome.result as Schemas["SavedError"], attempt.task.errors);
@@ -103,15 +105,14 @@ export class Steps {
     throw error;
   }
 
-  async #runTries(plan: Plan, token: Token, begun?: SavedRecord): Promise<Outcome> {
+  async #runTries(plan: Plan, token: Token, began: number, begun?: SavedRecord): Promise<Outcome> {
     const { journal } = this.#function;
     if (begun && begun.number > journal.acceptedUntil) this.#stopIfRefused(begun.result);
     let failures = (begun?.result as Schemas["RetryState"] | undefined)?.tries ?? 0;
     if (begun?.due_seconds) await this.#function.pause(0, { due: begun.due });
     if (begun) token = { isTaken: false };
-    for (;;) {
+    for (; ; began = journal.count) {
       await this.#prepare(plan.name, token);
-      const began = journal.count;
       const startedAt = performance.now();
       const ended = await this.#try(plan, failures);
       const move = { ...ended, name: plan.name, began, seconds: (performance.now() - startedAt) / 1000 };

@@ -25,12 +25,14 @@ export class Waits {
   /** The end of a sleep is saved too, because it has a place among the results of other calls. */
   async sleep(given: Name, seconds: number): Promise<void> {
     const name = this.#function.claim(given);
-    await this.#function.call(name, ["sleep"], async (begun) => {
-      if (!begun) await this.#function.send({ kind: "sleep", name, seconds });
+    const outcome = await this.#function.call(name, ["sleep"], async (began, begun) => {
+      const refusal = !begun && (await this.#function.open({ kind: "sleep", name, began, seconds }));
+      if (refusal) return refusal;
       await this.#function.sequencer.park({ due: begun?.due ?? performance.now() + seconds * 1000 });
       const { number } = await this.#function.send({ kind: "slept", name, value: true });
       return { number: number!, status: "completed" };
     });
+    this.#function.requireAccepted(outcome);
   }
 
   /** Returns the name under which the wait is saved. */
@@ -42,18 +44,21 @@ export class Waits {
   /** Opens the wait that `move` describes. Returns the record that ends it, or null after its timeout or `signal`. */
   async wait(name: Name, move: Move, signal?: AbortSignal): Promise<Outcome | null> {
     const kinds = move.question ? ["question" as const] : KINDS_OF_RECORD[move.kind]!;
-    const outcome = await this.#function.call(name, kinds, (begun) => this.#waitForEnd(name, move, begun, signal));
+    const outcome = await this.#function.call(name, kinds, (began, begun) =>
+      this.#waitForEnd(name, { ...move, began }, begun, signal),
+    );
     return outcome.status === "missed" ? null : outcome;
   }
 
   async #waitForEnd(name: Name, move: Move, begun?: SavedRecord, signal?: AbortSignal): Promise<Outcome> {
     const wait = begun?.number ?? ++this.#lastNumber;
-    if (!begun) await this.#function.send({ ...move, name, wait });
+    const refusal = !begun && (await this.#function.open({ ...move, name, wait }));
+    if (refusal) return refusal;
     const due = begun?.due ?? performance.now() + (move.seconds ?? Infinity) * 1000;
     for (;;) {
       const record = await this.#function.endOf(name, due, signal);
       if (record) return record;
-      const answer = await this.#function.send({ kind: "missed", name, wait });
+      const answer = await this.#function.send({ kind: "missed", name, wait, began: begun?.began ?? move.began });
       if (answer.code !== "news") return { number: answer.number!, status: "missed" };
       await this.#function.journal.refresh(); // The result has arrived at the last moment.
     }

@@ -103,9 +103,18 @@ export class MemoryJob implements Link {
     return { ...record, due_seconds: leftMs > 0 ? leftMs / 1000 : null };
   }
 
-  #save(record: Stored): MoveAnswer {
+  #save(record: Stored, { began, attempt }: Move): MoveAnswer {
     const number = this.#records.length + 1;
-    this.#records.push({ kind: "step", status: "completed", number, ended_at: new Date().toISOString(), ...record });
+    this.#records.push({
+      kind: "step",
+      status: "completed",
+      number,
+      began,
+      attempt,
+      seconds: 0,
+      ended_at: new Date().toISOString(),
+      ...record,
+    });
     return { number };
   }
 
@@ -114,18 +123,21 @@ export class MemoryJob implements Link {
     switch (kind) {
       case "completed":
       case "failed":
-        return this.#save({ name, status: kind, result });
+        return this.#save({ name, status: kind, result, seconds }, move);
       case "tried": {
         const pause = move.pause ?? BACKOFF_SECONDS;
-        return { ...this.#save({ name, status: "retrying", result, dueMs: this.#now + pause * 1000 }), seconds: pause };
+        return {
+          ...this.#save({ name, status: "retrying", result, dueMs: this.#now + pause * 1000 }, move),
+          seconds: pause,
+        };
       }
       case "sleep":
       case "slept":
-        return this.#save({ name, kind: "sleep", result, dueMs: this.#now + seconds * 1000 });
+        return this.#save({ name, kind: "sleep", result, dueMs: this.#now + seconds * 1000 }, move);
       case "missed": {
         const wait = this.#open.get(move.wait!)!;
         this.#open.delete(move.wait!);
-        return this.#save({ name, kind: wait.kind, status: "missed" });
+        return this.#save({ name, kind: wait.kind, status: "missed" }, move);
       }
       case "leave":
         if (move.known !== this.#endedWaits) return { code: "news" };
@@ -142,15 +154,23 @@ export class MemoryJob implements Link {
   }
 
   async #openWait(move: Move): Promise<void> {
-    const { name, wait, seconds = 0 } = move;
+    const { name, wait, began, seconds = 0 } = move;
     const kind =
       move.kind === "call" ? "job" : move.kind === "receive" ? "message" : move.question ? "question" : "event";
     const end = await this.#endOf(move);
     if (end) {
-      this.#save({ name, kind, ...end });
+      this.#save({ name, kind, ...end }, move);
       this.#endedWaits++;
     } else {
-      this.#open.set(wait!, { name, kind, status: "waiting", number: wait, dueMs: this.#now + seconds * 1000 });
+      this.#open.set(wait!, {
+        name,
+        kind,
+        status: "waiting",
+        number: wait,
+        began,
+        opened_at: new Date().toISOString(),
+        dueMs: this.#now + seconds * 1000,
+      });
     }
   }
 

@@ -1,7 +1,6 @@
 /** Runs one attempt of a job, and reports how it has ended. */
 import { DurableFunction, HandedBack, type Name, Suspended } from "../durable/function.ts";
-import { OutsideTimers } from "../durable/outside-timers.ts";
-import { currentAttempt, outsideTask } from "../durable/promise-hooks.ts";
+import { currentAttempt } from "../durable/promise-hooks.ts";
 import { describe } from "../durable/saved-errors.ts";
 import { TIMER_MS_MAX } from "../durations.ts";
 import {
@@ -51,7 +50,6 @@ export class Attempt {
   readonly host: Host;
   readonly link: Link;
   readonly output = new LiveOutput(this);
-  readonly timers = new OutsideTimers();
   /** From this time on, a waiting function leaves, so that its wait does not run into the timeout. */
   readonly halfTimeAt: number;
   secrets = NO_SECRETS;
@@ -185,7 +183,7 @@ export class Attempt {
       this.#isStalled = !this.stopReason;
       this.stop("timeout");
     };
-    this.#progressTimer = outsideTask(() => setTimeout(stall, ms));
+    this.#progressTimer = setTimeout(stall, ms);
   }
 
   freeSlot(): void {

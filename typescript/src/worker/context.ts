@@ -8,8 +8,8 @@ import { installPromiseHooks } from "../durable/promise-hooks.ts";
 import { restoreValue, type Saved, saveValue } from "../durable/saved-values.ts";
 import { type Step, type StepOptions, Steps } from "../durable/steps.ts";
 import { Waits } from "../durable/waits.ts";
-import { type Duration, toSeconds } from "../durations.ts";
-import { NonRetryable } from "../errors.ts";
+import { type Duration, InvalidDuration, toSeconds } from "../durations.ts";
+import { NonRetryable, PayloadInvalid } from "../errors.ts";
 import { encode, plain, requireInline } from "../json.ts";
 import { errorOfJob } from "../refusals.ts";
 import {
@@ -267,6 +267,7 @@ export class Context<Tasks = AnyTasks> {
       const json = payload === undefined ? undefined : this.#attempt.secrets.unresolve(plain(payload));
       const move: Move = { kind: "call", known: 1, value: { job: jobRequest(task, json, options), reads_json: true } };
       const record = await waits.wait(waits.claim(name, move), move);
+      owner.requireAccepted(record);
       const outcome = record!.result as Schemas["CallOutcome"];
       if ((outcome.status ?? "completed") === "completed") return this.#inline<ResultOf<Tasks, T>>(outcome.output);
       const error = errorOfJob(outcome.id, outcome);
@@ -315,12 +316,13 @@ export class Context<Tasks = AnyTasks> {
     return this.#start(name, () => this.#guarded(work));
   }
 
-  /** Only the saved failure of a step or a called job reaches a handler. Any other error is a mistake in the code. */
+  /** A handler gets a call's saved failure, and the errors that bad data causes. Any other error is a mistake in the code. */
   async #guarded<Result>(work: () => Promise<Result>): Promise<Result> {
     const { owner } = this.#durable;
     try {
       return await work();
     } catch (error) {
+      if (error instanceof PayloadInvalid || error instanceof InvalidDuration) owner.finalErrors.add(error);
       if (owner.isInStep || owner.finalErrors.has(error as object)) throw error;
       return owner.failPastHandlers(error as Error);
     }
@@ -331,9 +333,10 @@ export class Context<Tasks = AnyTasks> {
     move: () => Move,
     read: (record: Outcome | null) => Result | Promise<Result>,
   ): Promise<Result> {
-    const { inbox, steps } = this.#durable;
+    const { owner, inbox, steps } = this.#durable;
     try {
       return inbox.wait(name, move(), (record) => {
+        owner.requireAccepted(record);
         steps.oweToken();
         return read(record);
       });

@@ -1,6 +1,5 @@
 /** The log and the progress of a running attempt. They are only shown, so they never fail or delay the task. */
 import { formatWithOptions } from "node:util";
-import { outsideTask } from "../durable/promise-hooks.ts";
 import type { Attempt } from "./attempt.ts";
 
 const LOG_LENGTH_MAX = 16_384;
@@ -57,7 +56,7 @@ export class LiveOutput {
 
   #sendSoon(verb: "log" | "progress", body: object): void {
     this.#unsent.set(verb, body);
-    outsideTask(() => this.#schedule());
+    this.#schedule();
   }
 
   #schedule(): void {

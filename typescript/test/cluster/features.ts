@@ -8,6 +8,7 @@ import {
   Client,
   type Job,
   NonRetryable,
+  RetryLater,
   secret,
   type Task,
   task,
@@ -181,10 +182,37 @@ test("a job that makes no progress times out", async (context) => {
   await assert.rejects(resultOf(client.submit(stalls)), /made no progress/);
 });
 
-test("a function stays on its worker for a timer in a race", async (context) => {
-  const expires = task("expires", (_, ctx) => Promise.race([ctx.receive("ok", { timeout }), sleep(11_000, "late")]));
-  await serve(context, [expires]);
-  assert.equal(await resultOf(client.submit(expires)), "late");
+test("a timer that has won against a called job or an open wait wins in a replay", async (context) => {
+  const winners: unknown[] = [];
+  const gate = Promise.withResolvers<void>();
+  const gated = task("gated", () => gate.promise);
+  const limits = task("limits", async (_, ctx) => {
+    winners.push(await Promise.race([ctx.call("gated", gated), sleep(200, "late")]));
+    winners.push(await Promise.race([ctx.receive("ok", { timeout }), sleep(200, "late")]));
+    await ctx.run("open", () => gate.resolve());
+    await ctx.sleep("pause", "1s");
+    if (ctx.attempt === 1) throw new RetryLater(1);
+  });
+  await serve(context, [gated, limits]);
+  await resultOf(client.submit(limits));
+  assert.deepEqual(winners, ["late", "late", "late", "late"]);
+});
+
+test("a handler gets the cluster's refusal of a call, also in a replay", async (context) => {
+  const skips = task("skips", async (_, ctx) => {
+    const calls = [
+      () => ctx.call("large", "price", "x".repeat(400_000)),
+      () => ctx.event("paid", { timeout, events: ["x".repeat(900)] }),
+      () => ctx.confirm("?".repeat(20_000), { timeout, name: "long" }),
+      () => ctx.sleep("long sleep", "9999w"),
+    ];
+    const errors = [];
+    for (const call of calls) errors.push(await call().catch((error: Error) => ctx.run("note", () => error.name)));
+    if (ctx.attempt === 1) throw new RetryLater(1);
+    return errors;
+  });
+  await serve(context, [skips]);
+  assert.deepEqual(await resultOf(client.submit(skips)), Array(4).fill("PayloadInvalid"));
 });
 
 test("a worker names the task that has an unknown option", async () => {
