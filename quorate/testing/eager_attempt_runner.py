@@ -170,7 +170,6 @@ class Run:
         self.called_ids: list[int] = []
         self.has_effects_outside_steps = False  # It has read its public id, or begun again.
         self._postponements = 0
-        self._result_before_error: object = None  # The latest one at the last exception.
         self.has_replayed = False  # The latest attempt began with saved steps.
         self.stop_message = ""  # Why the latest postponed attempt has stopped its job.
         self._context: ContextStub | None = None
@@ -260,14 +259,6 @@ class Run:
         self._context.function().status.halt(ReplayDiverged(problem))
         await asyncio.sleep(0)  # Receives the cancellation from `halt`.
         raise asyncio.CancelledError
-
-    def note_error(self) -> bool:
-        """Returns whether the function has completed a step or call since its last exception."""
-        results = (each for each in reversed(self._store.ended) if each.status == "completed")
-        latest = next((each for each in results if each.kind != "sleep"), None)
-        has_recovered = latest is not None and latest is not self._result_before_error
-        self._result_before_error = latest
-        return has_recovered
 
     def end(self) -> None:
         """Records that the job is a dead letter. If it is retried, the failed step runs again."""

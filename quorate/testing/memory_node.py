@@ -390,11 +390,6 @@ class MemoryNode(SingleNode):
             await self.proposer.propose(AdvanceFunctions(0, [declaration]))
         await self.registry.fail(self._holder(job), [failure])
 
-    def restore_retries(self, job_id: int) -> None:
-        """Does what a real node derives from the steps of a function, which this node lacks."""
-        if (job := self.state.tables.jobs.row(job_id)) is not None:
-            job.failures = 0
-
     async def release(self, job: Assignment) -> None:
         """Reports that an attempt has stopped without a result."""
         await self.registry.release(self._holder(job), [job.job_id], [job.attempt])

@@ -595,17 +595,6 @@ def lose_job_of_resized_worker(run: Run) -> None:
     run.refuse(ResizeWorker(worker_id, 2), Rejected.UNKNOWN_WORKER)
 
 
-def restore_retries_after_recovery(run: Run) -> None:
-    job_id = run.submit(replace(WORK, max_retries=9))
-    for _ in range(2):
-        run.fail(run.start_function(job_id), retry_at_ms=1)
-    assert run.state.tables.jobs[job_id].failures == 2
-    run.start_function(job_id)
-    run.advance(job_id, Save, replace(CHARGE, at_ms=run.state.now_ms))
-    run.fail(job_id, retry_at_ms=DAY_MS)
-    assert run.state.tables.jobs[job_id].failures == 1
-
-
 def run_undos_after_crash(run: Run) -> None:
     """After a replay that crashes too, one last attempt only runs the undos."""
     job_id = run.start_function(run.submit())
@@ -1111,7 +1100,6 @@ SCENARIOS = (
     record_slot_time,
     record_time_of_dropped_attempt,
     lose_job_of_resized_worker,
-    restore_retries_after_recovery,
     run_undos_after_crash,
     fail_after_crash_without_undos,
     submit_independent_job,

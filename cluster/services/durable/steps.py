@@ -20,7 +20,6 @@ from cluster.machine.reducers.durable.outlasting_jobs import must_suspend
 from cluster.machine.reducers.durable.step_tokens import step_rates
 from cluster.machine.reducers.gates import wait_reasons
 from cluster.machine.reducers.jobs.create_cancel_expire import logical_time_of
-from cluster.machine.reducers.journals.nested_work import has_stopping_calls
 from cluster.machine.reducers.journals.steps_kept_on_retry import (
     is_completed_undo,
     is_key_use,
@@ -55,6 +54,7 @@ from cluster.services.base.job_ids import parse_job_id
 from cluster.services.base.parameters import ReadQuery
 from cluster.services.base.times import time_field, to_ms
 from cluster.services.durable import questions
+from cluster.services.durable.awaited_calls import calls_before_clean_up
 from cluster.services.durable.child_job_submission import (
     acting_as_job,
     build_child_call,
@@ -592,7 +592,7 @@ def latest_news(
         items,
         room_pause_seconds=node.step_capacity.pause_seconds(job.id),
         needs_tokens=bool(step_rates(state, job)),
-        has_stopping_calls=has_stopping_calls(state.tables, job.id),
+        has_stopping_calls=bool(calls_before_clean_up(state.tables, job.id)),
         must_suspend=must_suspend(state, job.id),
     )
 
@@ -652,7 +652,7 @@ def _steps_view(
         is_stopping=view.id in tables.stopping.by_job,
         room_pause_seconds=node.step_capacity.pause_seconds(view.id),
         needs_tokens=job is not None and bool(step_rates(state, job)),
-        has_stopping_calls=has_stopping_calls(tables, view.id),
+        has_stopping_calls=bool(calls_before_clean_up(tables, view.id)),
         must_suspend=must_suspend(state, view.id),
         starts_undos=None if query.news else starts_undos(node, view.id),
         release=None if declaration is None else declaration.release,

@@ -37,6 +37,7 @@ from cluster.services.access.payload_redaction import visible_error
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import task_name_for_caller, without_tenant
 from cluster.services.base.times import time_field, time_text
+from cluster.services.durable.awaited_calls import calls_before_clean_up
 from cluster.services.durable.step_tokens import needs_tokens
 from cluster.services.jobs.lookup_and_listing import find_job
 from cluster.services.jobs.rendering import format_worker_id
@@ -189,6 +190,9 @@ def _not_due_obstacles(node: NodeParts, view: JobView) -> Iterator[Obstacle]:
         if not waits and needs_tokens(node, view.id):  # Only the leader knows the line.
             text = f"a step waits for a token of a rate limit, and asks again at {until}"
             waits.append(Obstacle("waiting", text, "passes", time_field(view.run_at_ms)))
+        if not waits and (calls := calls_before_clean_up(node.raft.state.tables, view.id)):
+            text = f"it waits for the end of job {calls[0]}, which it no longer needs"
+            waits.append(Obstacle("waiting", text, "passes"))
         if not waits:  # The journal keeps only the first tries that a breaker has excused.
             text = f"it is suspended, and resumes at {until}"
             waits.append(Obstacle("waiting", text, "passes", time_field(view.run_at_ms)))

@@ -18,7 +18,9 @@ IN_ORDER = ["copy", "remove copy", "delete volume"]
 class Migration(Bank):
     """Creates a volume, and copies to it through `depth` helpers that have no undo."""
 
-    def __init__(self, *, copy_s: float = 20, is_undo_broken: bool = False) -> None:
+    def __init__(
+        self, *, copy_s: float = 20, is_undo_broken: bool = False, has_lock: bool = True
+    ) -> None:
         super().__init__()
 
         @self.app.task(timeout="1h")
@@ -51,7 +53,7 @@ class Migration(Bank):
                 await self.descend(ctx, depth - 1)
             await ctx.sleep("soak", "30d")
 
-        @self.app.task(timeout=120, locks=["db"])
+        @self.app.task(timeout=120, locks=["db"] if has_lock else [])
         async def saga(ctx: Context, depth: int, shape: str = "call", fails: bool = False) -> None:
             await ctx.with_options(undo=self.release).run("reserve", self.read)
             await ctx.call("volume", volume)
@@ -132,14 +134,28 @@ async def test_a_failed_function_waits_again_after_the_loss_of_its_worker() -> N
     site.check_order()
 
 
-async def test_the_undos_wait_for_the_clean_up_of_a_call() -> None:
-    site = Migration()
+@pytest.mark.parametrize("has_lock", [False, True])
+async def test_the_undos_wait_for_the_clean_up_of_a_call(has_lock: bool) -> None:
+    """Under a lock, only the undos of calls wait."""
+    site = Migration(has_lock=has_lock)
     async with simulated(site.app, nodes=1, workers=1) as world:
         job = await site.saga.submit(1, "step")
         await world.run(END_S)
         await job.cancel()
         await world.run(70)
-    assert site.events == ["step", "step", "release", "delete volume"]
+    order = ["release", "step", "step"] if has_lock else ["step", "step", "release"]
+    assert site.events == [*order, "delete volume"]
+
+
+async def test_why_names_the_call_that_the_undos_wait_for() -> None:
+    site = Migration(copy_s=60)
+    async with simulated(site.app, nodes=1, workers=1) as world:
+        job = await site.saga.submit(0)
+        await world.run(END_S)
+        await job.cancel()
+        await world.run(30)
+        (copy,) = (await site.app.client.jobs.list(name="copy")).items
+        assert f"waits for the end of job {copy.id}" in (await job.why()).explanation
 
 
 @pytest.mark.parametrize("is_map", [False, True])
@@ -173,3 +189,60 @@ async def test_a_failed_nested_undo_does_not_hold_up_the_earlier_ones() -> None:
         await job.cancel()
         await world.run(60)
     assert site.events == ["copy", "release", "delete volume"]
+
+
+@pytest.mark.parametrize(
+    ("end", "need", "depth", "has_undo"),
+    [
+        ("failure", "call", 0, False),
+        ("cancel", "call", 1, False),
+        ("cancel", "undo", 0, False),
+        ("failure", "undo", 0, True),
+        ("failure below", "undo", 1, False),
+    ],
+)
+async def test_a_clean_up_may_need_the_lock_of_a_caller(
+    end: str, need: str, depth: int, has_undo: bool
+) -> None:
+    site = Migration()
+
+    async def unreserve(_: int) -> None:
+        async with site.app.lock("db", wait="1h"):
+            await site.note("clean-up")
+
+    @site.app.task(locks=["db"])
+    async def restock() -> None:
+        await site.note("clean-up")
+
+    @site.app.task()
+    async def ship(ctx: Context) -> None:
+        if need == "undo":
+            await ctx.with_options(undo=unreserve).run("reserve", site.read)
+        try:
+            await ctx.sleep("carrier", "2d")
+        finally:
+            if need == "call":
+                await ctx.call("restock", restock)
+
+    if has_undo:
+
+        @ship.undo()
+        async def recall(job: EndedJob) -> None: ...
+
+    @site.app.task()
+    async def order(ctx: Context, levels: int) -> None:
+        await ctx.with_options(undo=site.release).run("charge", site.read)
+        work = [ctx.call("part", order, levels - 1) if levels else ctx.call("ship", ship)]
+        if end == "failure" or (end == "failure below" and not levels):
+            work.append(ctx.run("check", site.fail))
+        await asyncio.gather(*work)
+
+    async with simulated(site.app, nodes=1, workers=1) as world:
+        job = await order.submit(depth, locks=["db"])
+        await world.run(END_S)
+        if end == "cancel":
+            await job.cancel()
+        await world.run(10)
+        check_state(world)
+        assert await job.status() == ("cancelled" if end == "cancel" else "failed")
+    assert sorted(site.events) == ["clean-up"] + ["release"] * (depth + 1)

@@ -1,6 +1,7 @@
 """A bug refunds nobody who awaits its job, and delays no undo that is due already."""
 
 import asyncio
+import itertools
 from typing import Any
 
 import pytest
@@ -148,33 +149,49 @@ async def test_a_bug_in_a_call_of_the_clean_up_delays_no_undo() -> None:
     assert refunds == [0]
 
 
-@PLACES
-@pytest.mark.parametrize("max_retries", [1, 3])
-@pytest.mark.parametrize("progress", ["step", "call"])
-async def test_errors_with_progress_between_them_do_not_add_up(
-    place: str, max_retries: int, progress: str
-) -> None:
-    errors: list[int] = []
+async def test_a_timeout_around_a_polling_loop_fails_the_job() -> None:
+    """Each attempt completes a further step before the same error."""
+    refunds: list[int] = []
 
     def declare(app: Scheduler) -> None:
-        @app.task()
-        async def bill() -> None: ...
+        @app.task(name="order", max_retries=2)
+        async def order(ctx: Context) -> None:
+            await ctx.with_options(undo=refunds.append).run("charge", int)
+            async with asyncio.timeout(3):
+                for number in itertools.count():
+                    await ctx.run(("status", number), str)
+                    await ctx.sleep(("wait", number), 1)
 
-        @app.task(name="subscription", max_retries=max_retries)
+    async with running("node", declare) as app:
+        job = await (await app.submit("order")).wait(60)
+    assert (job.error_type, refunds) == ("TimeoutError", [0])
+
+
+@pytest.mark.parametrize("remedy", ["nothing", "stop", "step"])
+async def test_errors_between_steps_add_up_over_the_life_of_a_job(remedy: str) -> None:
+    outages = {0, 1, 2}
+
+    async def notify(month: int) -> None:
+        if month in outages:
+            outages.remove(month)
+            raise ConnectionError
+
+    def declare(app: Scheduler) -> None:
+        options: dict[str, Any] = {"on_error": "stop"} if remedy == "stop" else {}
+
+        @app.task(name="subscription", max_retries=1, **options)
         async def subscription(ctx: Context) -> None:
-            for month in range(6):
-                if progress == "step":
-                    await ctx.run(("bill", month), int)
+            for month in range(3):
+                await ctx.run(("bill", month), int)
+                if remedy == "step":
+                    await ctx.run(("notify", month), notify, month)
                 else:
-                    await ctx.call(("bill", month), bill)
-                if month == 5 or errors.count(month) < max_retries:  # The last error is lasting.
-                    errors.append(month)
-                    raise ConnectionError
-                await ctx.sleep(("month", month), 1)
+                    await notify(month)
 
-    async with running(place, declare) as app:
-        job = await (await app.submit("subscription")).wait()
-    assert (job.error_type, errors.count(5)) == ("ConnectionError", max_retries + 1)
+    async with running("node", declare) as app:
+        job = await app.submit("subscription")
+        await job.wait("1h")
+        assert await job.status() == ("failed" if remedy == "nothing" else "completed")
 
 
 async def test_a_handler_learns_that_the_timeout_has_ended_a_wait() -> None:

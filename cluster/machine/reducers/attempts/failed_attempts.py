@@ -53,7 +53,6 @@ from cluster.machine.reducers.workflows.late_waits import impose_missed_deadline
 from cluster.machine.state import State
 from cluster.machine.stored.durable.rows import (
     COMPLETED,
-    ENDED,
     ENDING_MARK,
     LASTING_MARK,
     RANDOM_MARK,
@@ -163,8 +162,6 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     is_excused = failure.outcome == "lost" and (
         made_progress(state, job) or (not failure.error_type and state.level >= LEVEL_7)
     )
-    is_retried_error = failure.outcome == "failed" and bool(failure.retry_at_ms)
-    has_new_retries = is_retried_error and has_recovered(state, job)
     extra = record_attempt(
         state, job, failure.outcome, failure.error_type, failure.error_message, failure.log
     )
@@ -210,7 +207,7 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     if failure.outcome == "timeout" and failure.retry_at_ms and _has_saved_step(state, job):
         _requeue(state, job, state.now_ms, effects)
         return
-    job.failures = 1 if has_new_retries else job.failures + 1
+    job.failures += 1
     retry_at_ms = failure.retry_at_ms and max(failure.retry_at_ms, state.now_ms)
     if not retry_at_ms or 0 < extra.deadline_ms <= retry_at_ms:
         if _clean_up_in_next_attempt(state, job, failure):
@@ -229,23 +226,6 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     state.totals.retries += 1
     effects.jobs_retrying += 1
     _requeue(state, job, retry_at_ms, effects)
-
-
-def has_recovered(state: State, job: Job) -> bool:
-    """Return whether a durable function has completed a step or call since its last exception. Its
-    next exception is then a new incident, which gets all of the job's retries."""
-    table = state.tables.functions
-    if not job.failures or state.level < LEVEL_19 or job.id not in table.declarations.by_job:
-        return False
-    attempts = job.extra.attempts if job.extra is not None else None
-    errors = (
-        each.ended_ms
-        for each in attempts or ()
-        if each.outcome == "failed" and each.error_type != REPLAY_DIVERGED
-    )
-    records = reversed(table.by_job[job.id].records)
-    latest = next((each for each in records if each.has_effect or each.kind == ENDED), None)
-    return latest is not None and latest.at_ms > max(errors, default=latest.at_ms)
 
 
 def was_cut_short(outcome: str, error_type: str) -> bool:

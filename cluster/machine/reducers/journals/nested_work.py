@@ -13,7 +13,7 @@ from cluster.machine.stored.durable.tables.loose_ends import OUTLASTING, UNDOING
 from cluster.machine.tables import Tables
 
 
-def _unwinding_jobs(tables: Tables, owner_id: int) -> list[int]:
+def unwinding_jobs(tables: Tables, owner_id: int) -> list[int]:
     """Return the owner's calls or steps that may have left work."""
     rows = tables.loose_ends.of_owner(owner_id)
     return [row.job_id for row in rows if is_unwinding(tables, row)]
@@ -22,7 +22,7 @@ def _unwinding_jobs(tables: Tables, owner_id: int) -> list[int]:
 def jobs_before_undo(tables: Tables, owner_id: int, undo_id: int) -> list[int]:
     """Return the jobs whose `nested_work` must end before this undo starts. A function that has
     ended may still be undoing a call that it gave up earlier."""
-    job_ids = _unwinding_jobs(tables, owner_id)
+    job_ids = unwinding_jobs(tables, owner_id)
     if owner_id in tables.jobs:
         return job_ids
     for row in tables.loose_ends.of_owner(owner_id):
@@ -49,21 +49,13 @@ def nested_work(tables: Tables, job_ids: Iterable[int]) -> Iterator[int]:
         if job_id in tables.jobs or job_id in tables.stopping.by_job:
             yield job_id
             continue
-        left = [each for each in _left_by(tables, job_id) if each not in seen]
+        left = [each for each in left_by(tables, job_id) if each not in seen]
         found += left
         seen.update(left)
 
 
-def has_stopping_calls(tables: Tables, job_id: int) -> bool:
-    """Return whether the function has given up a call that still works or cleans up, at any depth.
-    The undos of calls do not count, because they may need a lock that the function holds."""
-    if tables.callers.stopping_calls(job_id):
-        return True
-    work = nested_work(tables, _unwinding_jobs(tables, job_id))
-    return not all(map(tables.loose_ends.is_undo, work))
-
-
-def _left_by(tables: Tables, job_id: int) -> Iterator[int]:
+def left_by(tables: Tables, job_id: int) -> Iterator[int]:
+    """Yield the calls that this job has given up, and the undos of its calls."""
     yield from tables.callers.stopping_calls(job_id)
     for row in tables.loose_ends.of_owner(job_id):
         if row.kind == UNDOING:
