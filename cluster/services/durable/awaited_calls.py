@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 
 from cluster.machine.reducers.journals.nested_work import left_by, nested_work, unwinding_jobs
-from cluster.machine.reducers.locks.cycles import is_called_under_lock
 from cluster.machine.tables import Tables
 
 
@@ -22,9 +21,21 @@ def calls_before_clean_up(tables: Tables, job_id: int) -> list[int]:
 
 
 def _is_under_lock(tables: Tables, job_id: int) -> bool:
-    if job_id in tables.lock_queues.by_job or job_id in tables.shared_locks.names_by_job:
+    """Return whether the function or an ancestor has `locks=`, or is in an `app.lock` block."""
+    if job_id in tables.shared_locks.names_by_job:  # Its caller may have given it up.
         return True
-    return is_called_under_lock(tables, job_id)
+    function = tables.functions.find(job_id)
+    prefix = f"{function.tenant}." if function is not None and function.tenant else ""
+    lineage = [job_id]
+    seen = {job_id}
+    for each in lineage:
+        has_lease = any(name.startswith(prefix) for name in tables.locks.leased_by(each))
+        if has_lease or each in tables.lock_queues.by_job:
+            return True
+        callers = [row.job_id for row in tables.callers.callers_of(each) if row.job_id not in seen]
+        lineage += callers
+        seen.update(callers)
+    return False
 
 
 def _work_without_clean_up(tables: Tables, job_ids: list[int]) -> Iterator[int]:

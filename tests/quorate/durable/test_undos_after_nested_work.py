@@ -246,3 +246,40 @@ async def test_a_clean_up_may_need_the_lock_of_a_caller(
         check_state(world)
         assert await job.status() == ("cancelled" if end == "cancel" else "failed")
     assert sorted(site.events) == ["clean-up"] + ["release"] * (depth + 1)
+
+
+@pytest.mark.parametrize("end", ["cancel", "failure below"])
+async def test_a_clean_up_may_need_the_lock_of_a_block(end: str) -> None:
+    site = Migration()
+
+    async def unreserve(_: int) -> None:
+        async with site.app.lock("db", wait="1h"):
+            await site.note("clean-up")
+
+    @site.app.task()
+    async def ship(ctx: Context) -> None:
+        await ctx.with_options(undo=unreserve).run("reserve", site.read)
+        await ctx.sleep("carrier", "2d")
+
+    @site.app.task()
+    async def part(ctx: Context) -> None:
+        await ctx.with_options(undo=asyncio.sleep).run("charge", site.read)
+        await asyncio.gather(ctx.call("ship", ship), ctx.run("check", site.fail))
+
+    @site.app.task()
+    async def order(ctx: Context) -> None:
+        async with site.app.lock("db"):
+            try:
+                await ctx.call("work", ship if end == "cancel" else part)
+            finally:
+                await ctx.run("finally", site.note, "finally")
+
+    async with simulated(site.app, nodes=1, workers=1) as world:
+        job = await order.submit()
+        await world.run(END_S)
+        check_state(world)
+        if end == "cancel":
+            await job.cancel()
+        await world.run(10)
+        check_state(world)
+    assert site.events == ["finally", "clean-up"]

@@ -1,4 +1,4 @@
-"""The table of locks, with an index of their waiters."""
+"""The table of locks, with indexes of their waiters and leases."""
 
 from collections.abc import Iterator
 
@@ -8,11 +8,15 @@ from cluster.machine.base.clock_correction import ClockCorrection
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.table_protocols import KeyedTable
 from cluster.machine.base.tenant_row_quotas import Tenancy, TenantUsage, prefix_owner
-from cluster.machine.stored.locks.rows import Lock
+from cluster.machine.stored.locks.rows import Holder, Lock
 
 LOCKS_MAX, LOCKS_SHARE = 100_000, 1_000
 WAITERS_MAX = 1_000  # waiters per lock
 PREFIX = "l:"  # prefix of this table's expiry timers
+
+
+def _lessee(holder: Holder) -> str:
+    return holder.owner.partition(" at ")[0]
 
 
 class Locks(KeyedTable[str, Lock]):
@@ -25,12 +29,19 @@ class Locks(KeyedTable[str, Lock]):
         super().__init__()
         self._rows = self.by_name = PaginatedDict[str, Lock]()
         self._awaited_by_owner: dict[str, dict[str, None]] = {}  # owner -> locks that it waits for
+        # The names of leased locks, by the start of the owner's name: "job 7" for "job 7 at ...".
+        self._leased: dict[str, set[str]] = {}
         self.usage = TenantUsage()
 
     def put(self, row: Lock) -> None:
         old = self.by_name.get(row.name)
         if old is None:
             self.usage.add(prefix_owner(row.name))
+        elif self._leased:
+            self._forget_leases(old)
+        for holder in row.holders:
+            if holder.ttl_ms:
+                self._leased.setdefault(_lessee(holder), set()).add(row.name)
         old_queue = old.queue if old is not None else ()
         if row.queue[: len(old_queue)] != old_queue:
             self._forget_waiters(row.name)
@@ -41,6 +52,8 @@ class Locks(KeyedTable[str, Lock]):
 
     def drop(self, name: str) -> None:
         self._forget_waiters(name)
+        if self._leased:
+            self._forget_leases(self.by_name[name])
         del self.by_name[name]
         self.usage.add(prefix_owner(name), -1)
 
@@ -57,6 +70,16 @@ class Locks(KeyedTable[str, Lock]):
             del awaited[name]
             if not awaited:
                 del self._awaited_by_owner[waiter.owner]
+
+    def _forget_leases(self, row: Lock) -> None:
+        for lessee in {_lessee(holder) for holder in row.holders if holder.ttl_ms}:
+            self._leased[lessee].remove(row.name)
+            if not self._leased[lessee]:
+                del self._leased[lessee]
+
+    def leased_by(self, job_id: int) -> set[str]:
+        """Return the locks that a job holds through `app.lock`."""
+        return self._leased.get(f"job {job_id}", set())
 
     def has_room(self, name: str, places: int) -> bool:
         row = self.by_name.get(name)
@@ -125,6 +148,7 @@ class Locks(KeyedTable[str, Lock]):
 
     def check(self) -> None:
         awaited: dict[str, dict[str, None]] = {}
+        leased: dict[str, set[str]] = {}
         for row in self.by_name.values():
             owners = [*(each.owner for each in row.holders), *(each.owner for each in row.queue)]
             assert len(set(owners)) == len(owners), f"lock {row.name}: an owner is listed twice"
@@ -132,4 +156,8 @@ class Locks(KeyedTable[str, Lock]):
             assert not row.queue or row.free <= 0, f"lock {row.name}: is free and waited for"
             for each in row.queue:
                 awaited.setdefault(each.owner, {})[row.name] = None
+            for holder in row.holders:
+                if holder.ttl_ms:
+                    leased.setdefault(_lessee(holder), set()).add(row.name)
+        assert leased == self._leased, "the index of leases is wrong"
         assert awaited == self._awaited_by_owner, "the index of lock waiters is wrong"
