@@ -20,6 +20,7 @@ from cluster.machine.reducers.durable.outlasting_jobs import must_suspend
 from cluster.machine.reducers.durable.step_tokens import step_rates
 from cluster.machine.reducers.gates import wait_reasons
 from cluster.machine.reducers.jobs.create_cancel_expire import logical_time_of
+from cluster.machine.reducers.journals.calls_before_clean_up import calls_before_clean_up
 from cluster.machine.reducers.journals.steps_kept_on_retry import (
     is_completed_undo,
     is_key_use,
@@ -54,7 +55,6 @@ from cluster.services.base.job_ids import parse_job_id
 from cluster.services.base.parameters import ReadQuery
 from cluster.services.base.times import time_field, to_ms
 from cluster.services.durable import questions
-from cluster.services.durable.awaited_calls import calls_before_clean_up
 from cluster.services.durable.child_job_submission import (
     acting_as_job,
     build_child_call,

@@ -12,6 +12,7 @@ from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
 from cluster.machine.reducers.durable.step_tokens import step_rates
 from cluster.machine.reducers.gates import wait_reasons
+from cluster.machine.reducers.journals.calls_before_clean_up import calls_before_clean_up
 from cluster.machine.reducers.limits.assignment_checks import LimitCheck
 from cluster.machine.reducers.limits.budgets import BudgetCheck, holding_budgets
 from cluster.machine.reducers.locks.lingering import Activity, activity_of
@@ -37,7 +38,6 @@ from cluster.services.access.payload_redaction import visible_error
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import task_name_for_caller, without_tenant
 from cluster.services.base.times import time_field, time_text
-from cluster.services.durable.awaited_calls import calls_before_clean_up
 from cluster.services.durable.step_tokens import needs_tokens
 from cluster.services.jobs.lookup_and_listing import find_job
 from cluster.services.jobs.rendering import format_worker_id
