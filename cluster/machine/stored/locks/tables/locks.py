@@ -72,7 +72,7 @@ class Locks(KeyedTable[str, Lock]):
                 del self._awaited_by_owner[waiter.owner]
 
     def _forget_leases(self, row: Lock) -> None:
-        for lessee in {_lessee(holder) for holder in row.holders if holder.ttl_ms}:
+        for lessee in dict.fromkeys(_lessee(holder) for holder in row.holders if holder.ttl_ms):
             self._leased[lessee].remove(row.name)
             if not self._leased[lessee]:
                 del self._leased[lessee]
