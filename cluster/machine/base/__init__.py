@@ -1,8 +1,8 @@
 """Building blocks that all parts of the state machine use.
 
 A `ResourceType` declares one kind of replicated resource: its tables, its commands, their feature
-levels and their audit entries. The decorator `reduces` registers the reducer of a command. A slow
-reducer is a `Yielding` generator, which yields so that the event loop can run.
+levels and their audit entries. A slow reducer is a `Yielding` generator, which yields so that the
+event loop can run.
 
 A table implements `Table` or `RecordTable`, so that snapshots, digests and clock corrections can
 handle it generically. `KeyedTable` and `NamedTable` cover the common cases.

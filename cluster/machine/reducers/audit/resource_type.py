@@ -1,4 +1,4 @@
-"""Deletes a tenant's rows of the audit trail."""
+"""Deletes the copies of a tenant's definitions together with the tenant."""
 
 from collections.abc import Iterator
 

@@ -15,7 +15,7 @@ SESSIONS_MAX = 20  # per person or program; a further session ends the oldest
 KeyId = Annotated[str, Meta(min_length=1, max_length=40)]
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
-BOX_BYTES_MAX = 17 << 10
+BOX_BYTES_MAX = 17 << 10  # of an encrypted secret
 
 # `red.stripe` is the secret `stripe` of the tenant `red`.
 SecretName = Annotated[
@@ -42,7 +42,7 @@ SignOnName = Annotated[
 ]
 Text = Annotated[str, Meta(max_length=500)]
 
-ADDRESS_CHARACTERS_MAX = 64
+ADDRESS_CHARACTERS_MAX = 64  # of the address from which a key was last used
 
 
 class Key(Struct, array_like=True, frozen=True, gc=False):

@@ -12,13 +12,13 @@ Text = Annotated[str, Meta(max_length=2_200)]
 Key = Annotated[str, Meta(max_length=40)]
 AlertTransition = Literal["pending", "firing", "reminder", "over"]
 
-MESSAGE_CHARACTERS_MAX = 1_000
+MESSAGE_CHARACTERS_MAX = 1_000  # of a check-in's message
 
 CheckinText = Annotated[str, Meta(max_length=2_000)]
 CheckinSignal = Literal["start", "success", "failure", "unheard"]
 CheckinStatus = Literal["new", "running", "ok", "failed", "late", "overrunning"]
 
-TEXT_CHARACTERS_MAX = 2_200
+TEXT_CHARACTERS_MAX = 2_200  # of a channel's texts
 
 
 class Alert(Struct, array_like=True, frozen=True, gc=False):

@@ -79,7 +79,7 @@ EventName = Annotated[str, Meta(min_length=1, max_length=250)]
 
 QUESTION_BYTES = 1_000  # overhead of a question, in addition to its texts
 
-BY_CHARACTERS_MAX = 250
+BY_CHARACTERS_MAX = 250  # of the name of the person who answers a question
 Text = Annotated[str, Meta(max_length=100_000)]  # leaves room for the growth from encryption
 
 # What a retry does with a failed step that other steps have followed. Those steps may have

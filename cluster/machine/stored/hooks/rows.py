@@ -10,9 +10,9 @@ from cluster.machine.base.resource_type import SEALED_GROWTH
 from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.stored.workflows.output_conditions import Condition
 
-NAME_CHARACTERS_MAX = 200
+NAME_CHARACTERS_MAX = 200  # of an event's name
 
-SECRET_CHARACTERS_MAX = 2_200
+SECRET_CHARACTERS_MAX = 2_200  # of a webhook's secret
 Text = Annotated[str, Meta(max_length=2_200)]
 
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]

@@ -38,12 +38,12 @@ KEYS_MAX = limits.KEYS_MAX  # per job
 
 LOCKS_MAX = limits.LOCKS_MAX  # the total of lock places that one job may take
 
-STORED_BYTES_MAX = 24 * 1024  # leaves room for encryption
+STORED_BYTES_MAX = 24 * 1024  # of a checkpoint; leaves room for encryption
 
-REQUEST, UNIQUE = "r:", "u:"
+REQUEST, UNIQUE = "r:", "u:"  # the prefixes of the timers of idempotency keys and unique keys
 RECEIPT_PREFIX = "\x1devent "  # precedes the idempotency key of an event that was delivered
 
-AMOUNT_MAX = 1 << 50
+AMOUNT_MAX = 1 << 50  # of an attempt's measured CPU time or memory
 
 NoteText = Annotated[bytes, Meta(max_length=1 << 20)]  # the API limits the number of characters
 

@@ -20,7 +20,7 @@ from cluster.timerwheel import Timer
 from quorate.wire.parsing.size_limits import STEPS_MAX
 from quorate.wire.schedule_logical_time import LogicalTime
 
-SKIPS_MAX = 1_000
+SKIPS_MAX = 1_000  # the reasons that a backfill keeps for skipped occurrences
 
 INPUTS_MAX = 100  # upstream schedules and steps per interval
 UNSETTLED_MAX = 100  # late intervals beyond a ledger's capacity; older ones merge into a range
