@@ -43,8 +43,8 @@ class Undoable:
 
         The function takes `job: EndedJob[T]`, where `T` is the type of the result. The options are
         those of `app.task`. If the caller or the workflow is cancelled or times out, work in
-        progress finishes, with its retries, and is undone. A job that may wait for over an hour,
-        as for an answer, ends without a result and is not undone.
+        progress finishes, with its retries, and is undone. A job that only waits, as for an answer
+        or with `RetryLater`, ends without a result and is not undone.
 
         Args:
             finish_calls: If False, a cancellation interrupts a `ctx.call` of this task. An

@@ -1013,23 +1013,6 @@ def cancel_calls_before_undoing_steps(run: Run) -> None:
     assert is_cancelled(run, child)
 
 
-def finish_call_with_short_waits(run: Run) -> None:
-    """A postponement and a timed wait that end within an hour are work."""
-    caller = run.start_new()
-    postponed = run.start(call(run, caller, undo=UNDO, must_finish=True))
-    polling = run.start_function(call(run, caller, undo=UNDO, must_finish=True))
-    run.fail(caller)
-    due_ms = run.state.now_ms + 10_000
-    run.tell(c.PostponeJobs(run.worker_id, [JobPostponement(postponed, 1, due_ms)]))
-    tried = Record(b'"poll"', journal.TRIED, at_ms=due_ms, event_number=journal.POSTPONED_MARK)
-    run.advance(polling, Save, tried)
-    run.suspend(polling, due_ms)
-    run.pass_time(MINUTE_MS)
-    assert is_ready(run, postponed)
-    assert is_ready(run, polling)
-    assert not is_cancelled(run, polling)
-
-
 def end_call_that_waits_for_a_fix(run: Run) -> None:
     caller = run.start_new()
     child = run.start_function(call(run, caller, undo=UNDO, must_finish=True))
@@ -1133,7 +1116,6 @@ SCENARIOS = (
     undo_call_that_was_given_up_first,
     wait_for_call_of_completed_call,
     cancel_calls_before_undoing_steps,
-    finish_call_with_short_waits,
     end_call_that_waits_for_a_fix,
     recover_lost_work,
 )

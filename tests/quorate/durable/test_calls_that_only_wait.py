@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from typing import Any
 from unittest.mock import patch
 
@@ -29,17 +28,7 @@ WAITS = [
     "timer",
     "breaker",
 ]
-WORK = [
-    "attempt",
-    "backoff",
-    "step's backoff",
-    "nap",
-    "step and listener",
-    "lost race",
-    "short postponement",
-    "step's short postponement",
-    "short wait",
-]
+WORK = ["attempt", "backoff", "step's backoff", "nap", "step and listener", "lost race"]
 ENDS = ["cancel", "total timeout", "cancelled workflow", "late workflow"]
 END_S = 4
 WORK_S = 8
@@ -52,21 +41,13 @@ async def shop() -> AsyncIterator[Shop]:
             yield found
 
 
-async def behave(ctx: Context, how: str, tries: list[int]) -> None:  # noqa: PLR0912, PLR0915
+async def behave(ctx: Context, how: str, tries: list[int]) -> None:  # noqa: PLR0912
     async def fail_once() -> None:
         tries.append(1)
         if len(tries) == 1:
             raise ValueError
 
     async def poll() -> None:
-        raise RetryLater(7_200)
-
-    async def postpone_once() -> None:
-        tries.append(1)
-        if len(tries) == 1:
-            raise RetryLater(WORK_S)
-
-    async def poll_often() -> None:
         raise RetryLater(1)
 
     async def connect() -> None:
@@ -80,20 +61,7 @@ async def behave(ctx: Context, how: str, tries: list[int]) -> None:  # noqa: PLR
         case "answer":
             await ctx.ask("Ship it?", bool, timeout="30d")
         case "postponed":
-            await poll()
-        case "short postponement":
-            await postpone_once()
-        case "step's short postponement":
-            await ctx.run("poll", postpone_once)
-        case "short wait":
-            with suppress(TimeoutError):
-                await ctx.event("restocked", timeout=WORK_S)
-        case "postponed again and again":
             raise RetryLater(1)
-        case "step postponed again and again":
-            await ctx.run("poll", poll_often)
-        case "bug":
-            raise KeyError("typo")
         case "postponed step":
             await ctx.run("poll", poll)
         case "breaker":
@@ -105,6 +73,8 @@ async def behave(ctx: Context, how: str, tries: list[int]) -> None:  # noqa: PLR
         case "timer":
             async with asyncio.timeout(86_400):
                 await ctx.receive("approval", timeout="30d")
+        case "bug":
+            raise KeyError("typo")
         case "polling":
             for number in itertools.count():
                 await ctx.sleep(("poll", number), 3)
@@ -242,19 +212,9 @@ async def test_work_in_progress_finishes_and_is_undone(
     assert shop.done == ["charge", "ship", "recall", "refund"]
 
 
-@pytest.mark.parametrize("end", ENDS)
-async def test_a_call_that_has_stopped_ends(shop: Shop, end: str) -> None:
-    await Order(shop, end).place("bug", first="step")
-    await asyncio.sleep(5)
-    assert shop.done == ["charge", "label", "refund"]
-
-
-@pytest.mark.parametrize(
-    "how", ["polling", "postponed again and again", "step postponed again and again"]
-)
-async def test_a_loop_of_short_waits_ends_when_they_add_up(shop: Shop, how: str) -> None:
+async def test_a_loop_of_short_sleeps_ends_when_they_add_up(shop: Shop) -> None:
     with patch.object(idle_jobs, "LONG_SLEEP_MS", 10_000):
-        await Order(shop, "late workflow").place(how)
+        await Order(shop, "late workflow").place("polling")
         await asyncio.sleep(7)
         assert shop.done == ["charge"]
         await asyncio.sleep(7)
@@ -351,3 +311,10 @@ async def test_a_retried_caller_charges_and_calls_again(shop: Shop) -> None:
     await shop.retry(from_step="charge")
     assert shop.done == ["charge", "label", "void", "refund", "charge", "label"]
     assert len({*shop.keys["label"]}) == 2
+
+
+@pytest.mark.parametrize("end", ENDS)
+async def test_a_call_that_has_stopped_ends(shop: Shop, end: str) -> None:
+    await Order(shop, end).place("bug", first="step")
+    await asyncio.sleep(5)
+    assert shop.done == ["charge", "label", "refund"]

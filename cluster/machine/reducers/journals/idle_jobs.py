@@ -1,9 +1,8 @@
 """Tells a job that only waits from one that has work in progress.
 
-A job waits for an event, a message, an answer, `RetryLater`, a sleep, an open breaker, a fix of its
-code, or a called job that waits. Such a wait may never end. An attempt, a backoff, a wait that is
-known to end within an hour, and a called job that works are work, which ends by itself. A job that
-does both is working.
+A job waits for an event, a message, an answer, `RetryLater`, an open breaker, a long sleep, a fix
+of its code, or a called job that waits. Such a wait may never end. An attempt, a backoff, a short
+sleep and a called job that works are work, which ends by itself. A job that does both is working.
 """
 
 from cluster.machine.reducers.limits.circuit_breakers import has_open_breaker
@@ -19,7 +18,7 @@ CLOCK_TOLERANCE_MS = 5_000  # between the end of a sleep and the due time that i
 
 def idle_tree(state: State, job_id: int, since_ms: int) -> list[Job]:
     """Return this job and the jobs that it calls at any depth, or nothing if one of them is
-    working. The hour for short waits counts from `since_ms`, because a loop can poll for ever.
+    working. Short sleeps since `since_ms` add up, because a loop can poll for ever.
 
     Only its worker knows whether a running function is also running a step. Such a function
     counts as waiting if its journal shows only waits.
@@ -50,7 +49,7 @@ def _awaited_calls(state: State, job: Job, since_ms: int) -> list[int] | None:
     if not is_running and job.id in functions.declarations.diverged:
         return called_ids
     if function is None or not (is_running or functions.is_suspended(job.id, job.attempt)):
-        return None if is_running or not _is_held_back(state, job, since_ms) else []
+        return None if is_running or not _is_held_back(state, job) else []
     timed = [each for each in function.records if each.at_ms > state.now_ms]
     tries = [each for each in timed if each.kind == TRIED]
     backs_off = any(each.event_number != POSTPONED_MARK for each in tries)
@@ -65,18 +64,13 @@ def _awaited_calls(state: State, job: Job, since_ms: int) -> list[int] | None:
         return None
     last = next((each for each in reversed(function.records) if not each.is_note), None)
     is_polling = last is not None and last.kind == TRIED and last.event_number == POSTPONED_MARK
-    ends_ms = [each.at_ms for each in tries] + [wait.due_ms for wait in waits if wait.due_ms]
-    if is_polling and not tries:  # The next try is due.
-        ends_ms.append(state.now_ms)
-    if any(_is_soon(state, each, since_ms) for each in ends_ms):
-        return None
     # No record says that the code has cancelled a timed wait, as it does with the loser of a race.
     is_paused = any(each is last or _is_due_with(job, each) for each in (*sleeps, *tries))
     return called_ids if function.waits or is_polling or is_paused else None
 
 
-def _is_held_back(state: State, job: Job, since_ms: int) -> bool:
-    """Return whether a pending job is delayed or postponed for long, or is at an open breaker."""
+def _is_held_back(state: State, job: Job) -> bool:
+    """Return whether a pending job is postponed, has a long delay, or stands at an open breaker."""
     if has_open_breaker(state.tables, job):
         return True
     if job.state == lifecycle.SCHEDULED and not job.attempt:
@@ -84,15 +78,8 @@ def _is_held_back(state: State, job: Job, since_ms: int) -> bool:
     if job.extra is None or not job.extra.attempts:
         return False
     *_, last = job.extra.attempts
-    if last.number != job.attempt or last.outcome != "postponed":
-        return False
-    if last.error_type:  # An outage has postponed the job, or no release accepts its arguments.
-        return last.error_type == ARGUMENTS_DO_NOT_FIT
-    return not _is_soon(state, job.run_at_ms, since_ms)
-
-
-def _is_soon(state: State, due_ms: int, since_ms: int) -> bool:
-    return max(due_ms, state.now_ms) - since_ms <= LONG_SLEEP_MS
+    is_postponed = last.number == job.attempt and last.outcome == "postponed"
+    return is_postponed and last.error_type in ("", ARGUMENTS_DO_NOT_FIT)  # not by an outage
 
 
 def _is_long(function: Function, sleep: Record, since_ms: int) -> bool:
