@@ -15,7 +15,8 @@ async def naming_older_nodes[T](client: Client, work: Awaitable[T]) -> T:
     try:
         return await work
     except ValidationError as error:
-        if error.status and (older := await _older_releases(client)):
+        # Only a node lists invalid fields. The client's own refusals must not wait for a cluster.
+        if error.errors and (older := await _older_releases(client)):
             error.args = (
                 f"{error} (the cluster has nodes of Quorate {', '.join(older)}: if this command or "
                 f"option is new in {__version__}, upgrade the nodes first)",

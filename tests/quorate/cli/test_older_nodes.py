@@ -19,7 +19,7 @@ def test_a_refusal_names_only_an_older_release(
         return {"members": [{"version": __version__}, {"version": version}]}
 
     async def work(client: Client) -> None:
-        raise ValidationError(REFUSAL, status=422)
+        raise ValidationError(REFUSAL, errors=[{"pointer": "/windows"}])
 
     monkeypatch.setattr(Client, "cluster", cluster)
     with pytest.raises(ValidationError) as raised:

@@ -27,6 +27,8 @@ from pathlib import Path
 from unittest import mock
 from quorate import Context
 
+{before_import}
+
 with mock.patch("quorate.embedded"):  # The sidecars use the test's node.
     import {module} as example
 app = example.app
@@ -61,6 +63,14 @@ class Case(NamedTuple):
     failed: int = 0
     shows: str = ""  # This text is in an output or an effect.
     setup: str = ""
+    before_import: str = ""
+
+
+# By default, Sentry imports every installed framework, which takes a quarter of a minute.
+SENTRY_WITHOUT_FRAMEWORKS = """
+import functools, sentry_sdk
+sentry_sdk.init = functools.partial(sentry_sdk.init, auto_enabling_integrations=False)
+"""
 
 
 MIGRATE = "example.execute_from_command_line(['site', 'migrate'])"
@@ -103,7 +113,12 @@ CASES = {
     ),
     "pipeline": Case("await example.nightly.submit(7)", 4, shows="'c2': 1521"),
     "pydantic_agent": Case("await example.support.submit('Where?')", shows="the bank pays"),
-    "sentry_worker": Case("await example.divide.submit_many([2, 4])", 2, shows="0.25"),
+    "sentry_worker": Case(
+        "await example.divide.submit_many([2, 4])",
+        2,
+        shows="0.25",
+        before_import=SENTRY_WITHOUT_FRAMEWORKS,
+    ),
     "sidecar": SHIP,
     "tasks": Case("await example.send_mail.submit(example.Mail('a@b', 'hi'))", shows="sent to a@b"),
     "thumbnails": Case(

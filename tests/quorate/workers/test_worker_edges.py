@@ -258,7 +258,7 @@ async def test_only_the_task_that_blocks_the_loop_is_named(
     with pytest.raises(WorkerAborted):
         await running
     (said,) = (each.getMessage() for each in caplog.records if "blocked" in each.getMessage())
-    assert "by rude. " in said
+    assert "by rude, or the host is busy. " in said
 
 
 @simulation()
