@@ -11,7 +11,7 @@ from types import FunctionType, MethodType, NoneType
 from typing import TYPE_CHECKING, Any, overload
 from weakref import WeakKeyDictionary
 lazy from uuid import UUID
-from ...clients.durations import Duration, signed_seconds, to_seconds
+from ...clients.durations import Duration, to_seconds
 from ...clients.payloads import is_decodable
 from ...clients.values.codec import Unusable
 from ...clients.values.type_hints import return_type_of, signature_of
@@ -19,6 +19,7 @@ from ...errors import NonRetryable, PayloadInvalid
 from ...utils.coroutine_marks import MaybeAsync
 from . import step_names as names
 from .calls_from_sync_functions import ThreadWait, WrongCall, blocks_in_threads
+from .mistakes import as_bug, mistake
 from .step_calls import run_async_step, run_plain_step
 from .step_names import Name
 from .step_threads import STEP
@@ -34,6 +35,7 @@ lazy from . import submitting_steps
 lazy from .function_attempt import Event, Function
 lazy from .mailbox import Message
 lazy from .questions import Answer
+lazy from .sleeps_and_waits import seconds_to_wait
 lazy from .step_retries import NO_OPTIONS, Options
 lazy from .step_store_interface import Store
 SUBMIT_METHODS = ('submit', 'submit_sync', 'submit_many', 'submit_many_sync')
