@@ -13,12 +13,12 @@ import itertools
 import os
 import random
 import socket
+import threading
 import time
 from asyncio.sslproto import SSLProtocol
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from importlib import import_module
 from queue import SimpleQueue
 from types import SimpleNamespace
@@ -210,9 +210,7 @@ class VirtualTime:
         patch_attribute(stack, command_helpers, "with_blocking_client", with_client)
         for module in (executors, minimal_thread_pool):
             patch_attribute(stack, module, "ThreadPool", self._new_pool)
-        patch_attribute(
-            stack, calls_from_sync_functions, "SimpleQueue", partial(SteppedQueue, turns)
-        )
+        patch_attribute(stack, calls_from_sync_functions, "SimpleQueue", self._new_queue)
 
     def close(self) -> None:
         with self._patches:
@@ -222,6 +220,13 @@ class VirtualTime:
 
     def _new_pool(self) -> SteppedThreadPool:
         return SteppedThreadPool(self.loop.turns)
+
+    def _new_queue(self) -> Any:
+        """The test kit runs a plain function in the main thread, and its calls on a real background
+        loop. Those two threads take no turns."""
+        if threading.current_thread() is threading.main_thread():
+            return SimpleQueue()
+        return SteppedQueue(self.loop.turns)
 
     def _is_thread_blocked(self, waited_s: float) -> bool:
         """Gives up on a thread that neither computes nor lets the loop run. It waits for something
