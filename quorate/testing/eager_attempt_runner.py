@@ -18,6 +18,7 @@ from msgspec import Raw
 from ..application.attempts.exception_reports import exception_message
 from ..application.context import current
 from ..application.durable.calls_from_sync_functions import finish_from_thread
+from ..application.durable.sleeps_and_waits import SECONDS_MIN
 from ..application.durable.task_scope import call_unowned
 from ..clients import payloads
 from ..clients.texts.secret_masking import SecretMask
@@ -416,7 +417,9 @@ class EagerStepStore(MemoryStepStore):
     async def send_move(self, move: AnyMove) -> MoveAnswer:
         if isinstance(move, LeaveMove):
             first_timeout = min((self.due_of(wait) for wait in self.waiting), default=math.inf)
-            is_for_event = first_timeout <= self.time() + move.idle_seconds + CLOCK_SECONDS
+            seconds_left = first_timeout - self.time()
+            # A wait whose time is up, such as one with `timeout=0`, does not wait for the test.
+            is_for_event = SECONDS_MIN < seconds_left <= move.idle_seconds + CLOCK_SECONDS
             self.idle = "leave" if is_for_event else "jump"
         answer = await super().send_move(move)
         if isinstance(move, LeaveMove) and not answer.code:

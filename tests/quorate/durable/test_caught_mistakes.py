@@ -11,6 +11,7 @@ import pytest
 from first_drafts import PLACES, outcome, running
 
 from quorate import BeginAgain, Context, NonRetryable, Scheduler, SyncContext, current
+from quorate.application.durable.step_store_interface import SuspendTimeouts
 
 pytestmark = pytest.mark.slow
 
@@ -259,7 +260,12 @@ async def test_a_caught_name_error_starts_no_undo() -> None:
 
 
 @PLACES
-async def test_a_duration_that_has_passed_ends_at_once(place: str) -> None:
+async def test_a_duration_that_has_passed_ends_at_once(
+    place: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The test kit's idle check then comes before the wait's timer, as it may on a busy machine.
+    monkeypatch.setattr("quorate.testing.memory_step_store.IDLE", SuspendTimeouts(0.0, 0.0, 0.0))
+
     async def order(ctx: Context) -> list[Any]:
         left = timedelta(seconds=-5)
         await ctx.sleep("rest", left)
