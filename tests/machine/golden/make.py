@@ -6,7 +6,8 @@ Run it once for each release that adds commands, with the next number. Never reg
 log, because old journals do not change either. `level-4` was written by simulated clusters of the
 oldest supported release, which start at the base level and are then raised. `level-8` was written
 by the release of that level, at each level from 5 on at which operators could hold a cluster.
-Release 0.7.0 wrote the final states of all logs up to `v18`. `v19` is the log of level 18.
+Release 0.7.0 wrote the final states of all logs up to `v18`. `v19` is the log of level 18,
+and `v20` that of level 19.
 
 `old-branches` has short runs that end differently if a reducer loses one of its old branches.
 `subject` names those reducers. The runs come from tests, scripts and random moves on release 0.7.0.
