@@ -16,6 +16,9 @@ SHOP = """
 import os, signal, time
 from quorate import Scheduler, SyncContext
 
+# The first step would import this, and on a busy machine that can outlast the short timeouts.
+import quorate.application.durable.function_attempt
+
 app = Scheduler({url!r}, name="shop")
 
 def note(effect: str) -> None:
