@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from ..application.workflow_definition import optional_inputs
 from ..errors import QuorateError
+from ..wire.applications import VERSION_LABEL
 lazy from ..application.app import Scheduler
 lazy from ..clients.client import Client
 
@@ -17,7 +18,7 @@ NAMES_FROM_LEVEL = 19
 async def input_notes(app: Scheduler, client: Client) -> list[str]:
     readers = [name for name, task in app.tasks.items() if task.signature().names == ("body",)]
     notes = [*_step_notes(app)]
-    if not (readers or notes) or not await _is_upgrading(client):
+    if not (readers or notes) or not await _is_upgrading(app, client):
         return []
     handlers = {each.task.name for each in app.reactions}
     with suppress(QuorateError):  # The API key may not list hooks.
@@ -40,8 +41,13 @@ def _step_notes(app: Scheduler) -> Iterator[str]:
             )
 
 
-async def _is_upgrading(client: Client) -> bool:
+async def _is_upgrading(app: Scheduler, client: Client) -> bool:
+    """The level rises by itself, also while the application still has workers of 0.8.0. Only those
+    do not report their Python."""
     with suppress(QuorateError):
         status = (await client.transport.request("GET", "/v1/cluster")).json()
-        return bool(status["feature_level"]["level"] < NAMES_FROM_LEVEL)
+        if status["feature_level"]["level"] < NAMES_FROM_LEVEL:
+            return True
+        old = [each for each in await client.workers.list() if each.python is None]
+        return any(each.labels.get(VERSION_LABEL, "").startswith(f"{app.name}@") for each in old)
     return False

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec import Raw, json
 
-from quorate import Conflict, Scheduler
+from quorate import Conflict, Scheduler, Worker
 from quorate.application.manifest import manifest_of
 from quorate.application.workflow_functions import Flow
 from quorate.clients.resources.workflows import Run
@@ -218,6 +218,34 @@ async def test_the_feature_level_decides_what_a_lone_body_gets(level: int) -> No
         await asyncio.sleep(1)
         await site.stop(worker)
         assert site.ran == [5 if level == 19 else {"event": "paid", "body": 5}]
+
+
+class WorkerOfLastRelease(Worker):
+    """Like a worker of 0.8.0, it does not report its Python."""
+
+    def _own_labels(self) -> dict[str, str]:
+        return {}
+
+
+async def test_the_plan_has_its_notes_while_the_application_has_an_old_worker(site: Site) -> None:
+    flow = cleanup(site, "old")
+
+    @flow.task
+    async def list_again(find, folder="/"): ...
+
+    async def has_note() -> bool:
+        notes = (await plan_deploy(flow._app, site.client)).notes
+        return "`folder` of step list_again" in " ".join(notes)
+
+    other = site.app("other")
+    site.task(other, "count", "count")
+    await site.start(other, WorkerOfLastRelease)
+    await site.start(flow._app)
+    assert not await has_note()
+    old = await site.start(flow._app, WorkerOfLastRelease)
+    assert await has_note()
+    await site.stop(old)
+    assert not await has_note()
 
 
 async def test_a_stored_run_enters_an_included_workflow_without_a_note(site: Site) -> None:
