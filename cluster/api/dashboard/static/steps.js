@@ -21,7 +21,7 @@ const INTERNAL = new Set([
   "(refused)", "(added)", "(no parameter)", "(key used)", "(still waiting)",
   "(began after a timer)", "(refused result)",
 ]);
-const NONE = { ended: [], restarts: -1 };
+const NONE = { ended: [], restarts: -1, isCaughtUp: false };
 
 const nameOf = ({ name }) => (Array.isArray(name) ? name.join(" / ") : String(name));
 const isInternal = ({ name }) => Array.isArray(name) && INTERNAL.has(name.at(-1));
@@ -32,18 +32,22 @@ const isSleeping = (step) => step.status === "waiting" && Date.parse(step.due_at
 const statusOf = (step) => (step.status === "waiting" && !isSleeping(step) ? "completed" : step.status);
 const pathOf = (id, fields) => `/v1/jobs/${id}/steps?${query(fields)}`;
 
-/** Polls only for new steps, because a function may have thousands. */
+/** Polls only for new steps, because a function may have thousands.
+ * `news` leaves out their results, but also the waits, so it is only used to catch up. */
 function useSteps(id, isOver) {
   const [found, set] = useState(NONE);
   const after = found.ended.at(-1)?.number;
-  const { data } = usePoll(pathOf(id, { news: true, after }), isOver ? 0 : after ? 1000 : 3000, "leader");
+  const path = pathOf(id, { news: !found.isCaughtUp, after });
+  const { data } = usePoll(path, isOver ? 0 : after ? 1000 : 3000, "leader");
   useEffect(() => {
     if (!data) return;
     set((old) => {
       if (old.ended.length && old.restarts !== data.restarts) return NONE; // The job was restarted from an earlier step.
       const last = old.ended.at(-1)?.number || 0;
       const more = data.items.filter((step) => !isOpen(step) && step.number > last);
-      return more.length ? { ended: [...old.ended, ...more], restarts: data.restarts } : old;
+      const isCaughtUp = !data.next_cursor;
+      if (!more.length && isCaughtUp === old.isCaughtUp) return old;
+      return { ended: [...old.ended, ...more], restarts: data.restarts, isCaughtUp };
     });
   }, [data]);
   return [found.ended, data?.items.filter(isOpen) || [], data?.cancelled_waits || []];
@@ -52,7 +56,7 @@ function useSteps(id, isOver) {
 /** Returns whether a job has steps or waits, or undefined until that is known. */
 export function useHasSteps(job) {
   const hasRun = job.attempt > 0;
-  const path = hasRun && !job.isHidden ? pathOf(job.id, { news: true }) : "";
+  const path = hasRun && !job.isHidden ? pathOf(job.id, {}) : "";
   const { data } = usePoll(path, 0, "leader");
   return hasRun && data?.items.some((step) => !isInternal(step));
 }
