@@ -60,11 +60,13 @@ def never_looks() -> None:
 
 @app.task()
 def continues(ctx: Context, first: int = 0) -> None:
-    send(first)
-    if first == 0:
-        while ctx.attempt == 1 and not ctx.cancelled:
-            time.sleep(0.05)
-        continues.submit_sync(1)
+    if first:
+        effect("later mails", first)  # These race with the next attempt of the first job.
+        return
+    send(0)
+    while ctx.attempt == 1 and not ctx.cancelled:
+        time.sleep(0.05)
+    continues.submit_sync(1)
 
 
 @app.task()
