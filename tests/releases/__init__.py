@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 import pytest
@@ -53,8 +54,10 @@ def install_wheel(folder: Path) -> Path:
     install = [sys.executable, "-m", "pip", "--python", folder, "install", "--no-deps", ROOT]
     subprocess.run(install, env=INSTALLER_ENVIRONMENT, check=True)
     (packages,) = folder.glob("lib/*/site-packages")
-    shared = [path for path in sys.path if path.endswith("site-packages")]
-    (packages / "shared.pth").write_text("\n".join(shared))
+    # Some tests pass this folder on to environments of their own, where a .pth file is not read.
+    for shared in Path(sysconfig.get_path("purelib")).iterdir():
+        if shared.suffix != ".pth" and not (packages / shared.name).exists():
+            (packages / shared.name).symlink_to(shared)
     return folder / "bin" / "python"
 
 
