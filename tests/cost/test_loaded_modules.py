@@ -45,6 +45,14 @@ def test_a_process_loads_only_its_recorded_packages(process: str) -> None:
     assert packages_of(PROGRAMS[process]) - packages_of("") - {*recorded} == set()
 
 
+@pytest.mark.real
+def test_a_client_loads_only_the_resources_that_it_uses() -> None:
+    program = "import sys, quorate; quorate.Client('http://127.0.0.1:1').locks; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert "quorate.clients.resources.locks" in modules
+    assert "quorate.clients.resources.backups" not in modules
+
+
 if __name__ == "__main__":
     loaded = {name: " ".join(sorted(packages_of(program))) for name, program in PROGRAMS.items()}
     RECORDED.write_text(json.dumps(loaded, indent=2) + "\n")
