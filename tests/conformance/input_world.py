@@ -182,6 +182,8 @@ EXAMPLES: dict[str, list[Any]] = {
     "PoolReleaseRequest": [{"pool": "<pool>"}],
     "PromoteRequest": [{"release": "a"}],
     "PollRequest": [{"wait": 1}],
+    "CompleteManyRequest": [{"jobs": [{"job_id": "<running>", **ATTEMPT}]}],
+    "CompletedAttempt": [{"job_id": "<running>", **ATTEMPT}],
     "HeldAttempt": [{"job_id": "<running>", **ATTEMPT}],
     "CompleteRequest": [ATTEMPT],
     "FailRequest": [{**ATTEMPT, "error": "e"}],

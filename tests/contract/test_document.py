@@ -79,7 +79,9 @@ PLAIN = {"type", "title", "description"}
 NOT_IN_SCHEDULES = (
     "description",
     "metadata",
+    "payload_types",
     "prefers",
+    "progress_timeout_seconds",
     "workflow",
     "template",
     "template_version",

@@ -429,8 +429,12 @@ def limit_case(route: str, path: str) -> None:
     async def change_limit(scene: Scene) -> None:
         own_path = path.format(scene.name)
         await scene.send("PATCH", own_path, {"concurrency": 1, "rate": "5/s"})
-        await scene.perform("#queues", {"concurrency": "7"}, row=scene.name)
+        fields = {"concurrency": "7"}
+        if route == "changeQueue":
+            fields["windows"] = '[{"from": "22:00", "to": "06:00"}]'
+        await scene.perform("#queues", fields, row=scene.name)
         stored = await scene.get(own_path)
+        assert bool(stored.get("windows")) == ("windows" in fields)
         assert (stored["concurrency"], stored["rate"]) == (7, "5/s")
 
 

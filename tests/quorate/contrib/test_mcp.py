@@ -28,6 +28,11 @@ async def assistant(url: str, *flags: str) -> AsyncIterator[Any]:
         yield session
 
 
+def size_of(tools: dict[str, Any]) -> int:
+    """Leaves out the empty fields that the client library adds."""
+    return sum(len(tool.model_dump_json(exclude_none=True)) for tool in tools.values())
+
+
 async def listed(session: Any) -> dict[str, Any]:
     from jsonschema import Draft202012Validator
 
@@ -66,7 +71,7 @@ async def test_the_default_tools_are_few_and_only_read() -> None:
         flow = await client.transport.json("POST", "/v1/workflows", {"name": "w", "steps": steps})
         tools = await listed(session)
         assert len(tools) == 20
-        assert sum(len(tool.model_dump_json()) for tool in tools.values()) < 20_000
+        assert size_of(tools) < 18_000
         ids = {"job_id": job.id, "schedule_id": "nightly", "workflow_id": flow["id"]}
         for name, tool in tools.items():
             assert tool.annotations.read_only_hint
@@ -94,7 +99,7 @@ async def test_the_write_flag_adds_the_operator_tools() -> None:
     async with local_node() as url, Client(url) as client, assistant(url, "--write") as session:
         tools = await listed(session)
         assert [*tools] == [*TOOLS]
-        assert sum(len(tool.model_dump_json()) for tool in tools.values()) < 35_000
+        assert size_of(tools) < 31_000
         job = await result(session, "submit_job", body={"name": "send", "tags": ["not shown"]})
         assert "inside `body`" in await error(session, "submit_job", name="send")
         await result(session, "cancel_job", job_id=job["id"])

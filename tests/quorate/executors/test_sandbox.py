@@ -8,7 +8,6 @@ import errno
 import json
 import logging
 import os
-import shutil
 import socket
 import subprocess
 import sys
@@ -212,7 +211,10 @@ def test_each_access_fails_with_every_mechanism(
         pytest.skip("cannot switch to an unprivileged user")
     monkeypatch.setattr(tempfile, "tempdir", str(world.root / "tmp"))
     policy = SandboxSetup(Sandbox(read=[world.app]), 0, world.key).open().policy
-    script = str(shutil.copy(sandbox.__file__, world.root))
+    script = str(world.root / "sandbox.py")
+    # The only Python that this user can run may be older, and evaluate annotations at once.
+    source = Path(sandbox.__file__).read_text()
+    Path(script).write_text(f"from __future__ import annotations\n{source}")
     world.hand_over()
     python = world.python()
     assert len(json.loads(world.run(*world.probe(python)).stdout)) == ACCESSES
