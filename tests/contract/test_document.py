@@ -44,7 +44,7 @@ LEFT_OUT = {
 BEYOND = re.compile(
     r"/(schedule|cron_expression|timezone|from|to|at|anchor|run_at|expires_at|start_at|end_at|after"
     r"|rate|burst|probe_seconds|each|calendars|windows|blackouts|country|exchange|subdivision|years|cursor"
-    r"|teardown_of/\d+|minimum|notify|total_timeout_seconds|max_seconds)(/|$)"
+    r"|budget|exclude/\d+|teardown_of/\d+|minimum|notify|total_timeout_seconds|max_seconds)(/|$)"
 )
 # These fields of a template contain a request with placeholders.
 OF_TEMPLATES = re.compile(r"^/(job|workflow|parameters)(/|$)")
@@ -62,6 +62,7 @@ BEYOND_TEXTS = (
     *("has to look like smtp://", "secret is not base64", "belongs to a task"),
     *("the search text contains no word", "gives the same name with two values"),
     "has no step",
+    "`search` cannot be combined",
 )
 TAKEN = {200, 201, 202, 204, 207, 404, 409, 412, 429}
 REFUSED = ["400", "403", "404", "405", "409", "412", "413", "415", "422"]

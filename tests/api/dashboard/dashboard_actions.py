@@ -555,7 +555,7 @@ async def unpin_version(scene: Scene) -> None:
     assert not (await scene.get("apps/shop"))["pinned"]
 
 
-@case("resizeWorker")
+@case("resizeWorker", has_form=True)
 async def resize_worker(scene: Scene) -> None:
     worker = {"speaks": ["resize"], "name": scene.name, "queues": [scene.name], "tasks": ["t"]}
     worker_id = (await scene.send("POST", "workers", worker))["worker_id"]
