@@ -29,17 +29,12 @@ def figure(section: str, row: str, column: int = 1) -> float:
     return float(cell.split()[0].replace(",", ""))
 
 
-@pytest.mark.parametrize(
-    ("workload", "cell", "row"),
-    [
-        ("One job per call", 0, "jobs/s of one node, to Redis"),
-        ("One job per call", 1, "jobs/s of three nodes, to RabbitMQ"),
-        ("The same, without API keys", 1, "jobs/s of three nodes without keys, to RabbitMQ"),
-    ],
-)
-def test_a_published_ratio_is_quoted(workload: str, cell: int, row: str) -> None:
-    ((quoted, _),) = RATIO.findall(readme_cells(workload)[cell])
-    assert float(quoted) == figure("matched", row)
+def test_single_jobs_are_compared_at_the_same_replication() -> None:
+    pairs = [("one node", "Dramatiq 2.2 on Redis"), ("three nodes", "Dramatiq 2.2 on RabbitMQ")]
+    for (nodes, peer), cell in zip(pairs, readme_cells("One job per call"), strict=True):
+        ((quoted, _),) = RATIO.findall(cell)
+        ratio = figure("matched", f"**Quorate, {nodes}**") / figure("matched", peer)
+        assert float(quoted) == float(f"{ratio:.2g}")
 
 
 @pytest.mark.parametrize(
