@@ -25,7 +25,7 @@ from ..clients import payloads
 from ..wire.parsing.encoded_attributes import NO_PAYLOAD
 from .eager_cluster import FakeCluster, SubmittedJob, SubmittedJobs
 from .incident_replay import check_incident
-from .mocked_steps import StepScript
+from .mocked_steps import DetailedScript, StepScript
 from .other_clients import warning_of_other_clients
 from .replay_check import Replay, replay_jobs
 from .run_single_attempt import run_attempt
@@ -135,7 +135,7 @@ async def survives_interruptions[R](
     from .durable_interruption_check import InterruptionCheck
 
     stub = _stub_for(task, context)
-    script = StepScript(steps or {}, answers or {})
+    script = DetailedScript(steps or {}, answers or {})
     outcome = await InterruptionCheck(task, _encode_payload(task, payload), stub, script).survive(
         _event_pairs(events)
     )

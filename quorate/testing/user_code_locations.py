@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import date
+from functools import cache
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
@@ -25,10 +26,12 @@ COROUTINE = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 MAKERS = ("random.py", "uuid.py", "secrets.py")
 
 
+@cache
 def is_of_user(file: str) -> bool:
     return not file.startswith((PACKAGE, *LIBRARIES, "<"))
 
 
+@cache
 def place_of(file: str, line: int, function: str) -> str:
     return f"{Path(file).name}:{line} in {function}"
 

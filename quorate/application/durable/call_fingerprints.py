@@ -27,8 +27,10 @@ class Fingerprint:
         self.is_mutable = False  # Another fingerprint of the same objects may differ.
         self.kinds: list[type] = []  # The type of each value.
         self.tokens: list[Any] | None = None  # One for each value, if the call can be compared.
-        with suppress(Exception):  # An argument may raise anything when it is inspected.
+        try:
             self.tokens = self._walk(call, context)
+        except Exception:  # An argument may raise anything when it is inspected.
+            return
 
     def matches(self, other: Fingerprint) -> bool:
         if self.tokens is None or self.kinds != other.kinds:

@@ -67,7 +67,7 @@ class RepeatedNames:
         if STEP.get() is not None:
             return name
         key = names.key_of(name)
-        call = kind, arguments
+        call = (kind, *arguments)
         fingerprint = Fingerprint(call, function.context)
         owner = self._owner()
         uses = self._uses.get(key)
