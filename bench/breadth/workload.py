@@ -66,7 +66,7 @@ class Row:
     count: int
     smallest_size: int  # for the warm-up
     function: Function
-    needs: str  # a public name, such as `Context.streaming`, that an earlier release may lack
+    needs: str  # a public name, such as `Context.streaming`, from the release that has the feature
 
     @property
     def name(self) -> str:

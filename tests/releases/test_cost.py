@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.real, pytest.mark.nightly]
 
 SOURCE = ("cluster", "quorate")
 WASTE = """
-from cluster.machine.base.reducer_registry import REDUCERS as _REDUCERS
+from cluster.machine.reducers.registry import REDUCERS as _REDUCERS
 
 def _wasteful(reducer):
     def reduce(state, command, effects):

@@ -100,7 +100,9 @@ async def debounce(run: Run, sdk: Sdk) -> None:
     await sdk(jobs[0].cancel())
 
 
-@workload("jobs.cancel-previous", "submission", {100: 150, 100_000: 40}, SDK)
+@workload(
+    "jobs.cancel-previous", "submission", {100: 150, 100_000: 40}, SDK, needs="Context.metadata"
+)
 async def cancel_previous(run: Run, sdk: Sdk) -> None:
     shared = {"key": run.token, "on_conflict": "cancel_previous"}
     text = "x" * run.size

@@ -90,7 +90,7 @@ async def windowed_double(number: int) -> int:
     return 2 * number
 
 
-@workload("limits.windows", "job", COUNTS)
+@workload("limits.windows", "job", COUNTS, needs="Context.metadata")
 async def windows(run: Run, sdk: Sdk) -> None:
     always = ["06:00-22:00", "22:00-06:00"]
     await sdk.client.queues.change("windowed", windows=always, timezone="Europe/Berlin")
