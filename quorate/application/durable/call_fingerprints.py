@@ -8,6 +8,8 @@ from collections import deque
 from contextlib import suppress
 from enum import Enum
 from functools import partial
+from itertools import chain
+from operator import length_hint
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 from weakref import ref
@@ -15,6 +17,7 @@ from weakref import ref
 VALUES_MAX = 2_000  # A call with more values equals no other call.
 TEXT_CHARACTERS_MAX = 100  # A longer text is kept as its hash.
 SCALARS = frozenset({int, float, bool, type(None)})
+LARGE_GROUP = 16
 _NAMED = (type, Enum, ModuleType)  # They are compared as they are, without their attributes.
 
 
@@ -40,7 +43,7 @@ class Fingerprint:
         except Exception:  # An array has no truth value.
             return False
 
-    def _walk(self, call: object, context: object) -> list[Any] | None:
+    def _walk(self, call: object, context: object) -> list[Any] | None:  # noqa: PLR0912  (a helper would cost every step a call)
         """Visits a group of values at a time. The items of the built-in containers in a group form
         the next group, so plain data needs no call for each value."""
         tokens: list[Any] = []
@@ -49,7 +52,22 @@ class Fingerprint:
         count = 1
         while pending:
             group, is_attribute = pending.pop()
-            self.kinds += map(type, group)
+            kinds = [*map(type, group)]
+            self.kinds += kinds
+            if len(group) >= LARGE_GROUP:  # A list of records then needs no loop in Python.
+                distinct = {*kinds}
+                if _are_own_tokens(group, distinct):
+                    tokens += group
+                    continue
+                if distinct == {dict}:
+                    count += 2 * sum(map(len, group))
+                    if count > VALUES_MAX:
+                        return None
+                    self.is_mutable = True
+                    tokens += map(len, group)
+                    pending.append(([*chain(*group)], is_attribute))
+                    pending.append(([*chain(*map(dict.values, group))], is_attribute))
+                    continue
             items: list[Any] = []
             for value in group:
                 kind = type(value)
@@ -91,6 +109,15 @@ class Fingerprint:
         else:
             self.is_mutable = True
         return _split(value, is_attribute)
+
+
+def _are_own_tokens(values: list[Any], kinds: set[type]) -> bool:
+    """Returns whether the values, which have these types, are all scalars or short texts."""
+    if kinds <= SCALARS:
+        return True
+    if not kinds - SCALARS <= {str, bytes}:
+        return False
+    return max(map(length_hint, {*values})) <= TEXT_CHARACTERS_MAX
 
 
 def _split(value: Any, is_attribute: bool) -> tuple[Any, Any]:

@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Callable
+from copy import deepcopy
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
@@ -87,6 +88,19 @@ def test_rows_of_an_event_take_no_calls() -> None:
 
 def test_plain_data_takes_no_calls_in_a_fingerprint() -> None:
     assert calls_per_row(lambda rows: Fingerprint(rows, None), lambda n: {"a": [n]}) == 0
+
+
+def test_fingerprints_tell_long_lists_of_records_apart() -> None:
+    long = "x" * 200
+    lasts = [{"a": 1}, {"a": True}, {"a": 2}, {"b": 1}, {"a": 1, "b": 1}, {}, {"a": [1]}, 1]
+    lasts += [{"a": "x"}, {"a": long}, {"a": long + "y"}, {long: 1}]
+    calls = [[*({"a": n} for n in range(20)), last] for last in lasts]
+    for left in calls:
+        fingerprint = Fingerprint(left, 0)
+        matching = [each for each in calls if fingerprint.matches(Fingerprint(deepcopy(each), 0))]
+        assert repr(matching) == repr([left])
+        assert fingerprint.is_mutable and long not in fingerprint.tokens
+    assert Fingerprint([{"a": 1}] * (VALUES_MAX // 2), None).tokens is None
 
 
 def test_fingerprints_tell_types_and_nesting_apart() -> None:
