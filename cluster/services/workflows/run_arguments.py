@@ -18,6 +18,7 @@ from cluster.machine.reducers.workflows import views
 from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL
+from quorate.wire import decoders
 from quorate.wire.contracts import Contract
 from quorate.wire.parsing.encoded_attributes import NAMED_ARGUMENTS, split_traceparent
 from quorate.wire.workflow_graphs import INPUT_NOTE, NOTE_PREFIX, NOTES
@@ -88,7 +89,7 @@ def _fields_of(node: NodeParts, plan: StepPlan) -> dict[str, Raw]:
     fields = input_fields(arguments, arguments.keys() - {*NOTES})
     if (text := fields.pop(INPUT_NOTE, None)) is not None:
         with suppress(DecodeError):  # An HTTP caller may write anything under this name.
-            note = json.decode(text, type=_NotedFields)
+            note = decoders.decode(text, type=_NotedFields)
             fields |= note.if_null | note.instead
     return fields
 

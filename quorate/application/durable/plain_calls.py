@@ -9,7 +9,7 @@ from datetime import datetime
 from functools import partial
 from types import FunctionType, MethodType, NoneType
 from typing import TYPE_CHECKING, Any, overload
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 lazy from uuid import UUID
 from ...clients.durations import Duration, to_seconds
 from ...clients.payloads import is_decodable

@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 
 from ...clients.texts.dev_events import MARK_VARIABLE, AttemptEnd
+from ...wire import decoders
 from ..output import Line, Styled, print_lines
 from ..value_formats import format_duration
 
@@ -58,7 +59,7 @@ class DevLog:
             self._add_text(source, text)
         if mark:
             try:
-                end = msgspec.json.decode(report, type=AttemptEnd)
+                end = decoders.decode(report, type=AttemptEnd)
             except msgspec.DecodeError:  # A job has printed its environment.
                 self._add_text(source, report)
             else:
@@ -72,7 +73,7 @@ class DevLog:
 
     def _add_text(self, source: str, text: str) -> None:
         try:
-            record = msgspec.json.decode(text, type=Record)
+            record = decoders.decode(text, type=Record)
         except msgspec.DecodeError:
             print_lines([(f"{source} | ", "dim"), text], flush=True)
             return

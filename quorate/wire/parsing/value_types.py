@@ -14,6 +14,8 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from .. import decoders
+
 PAYLOAD_TYPES_MAX = 16 << 10  # They are among a job's options, which stay in memory.
 OUTPUT_TYPES_MAX = 256 << 10
 EVENT_TYPES_PREFIX = '["event",'  # A worker without types may run such a job, and gets the JSON.
@@ -95,7 +97,7 @@ class _Inputs(_Part, tag="inputs"):
 
 
 _CLASS_PATH = re.compile(rb'\["class","[^"]')
-_decode = msgspec.json.Decoder(Description | _Inputs).decode
+_decode = decoders.decoder(Description | _Inputs).decode
 
 
 def problem_with_types(types: str, *, with_classes: bool = False) -> str:
