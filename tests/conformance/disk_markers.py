@@ -4,7 +4,7 @@ import re
 import sqlite3
 import zlib
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 from conformance_site import Site
@@ -32,9 +32,17 @@ def _cells(path: Path) -> Iterator[bytes]:
                 yield from (cell if isinstance(cell, bytes) else str(cell).encode() for cell in row)
 
 
+def _journal(data: Path) -> Iterator[bytes]:
+    for path in data.rglob("*"):
+        if path.is_file() and "journal" in str(path):
+            with suppress(FileNotFoundError):  # The node deletes the segments before a snapshot.
+                yield path.read_bytes().rstrip(b"\0")
+
+
 async def markers_on_disk(site: Site) -> dict[str, set[bytes]]:
     """Returns the readable markers by medium. It cancels all jobs so that the history has them."""
     node = site.node
+    journal = [*_journal(node.settings.data)]
     await node.raft.consensus.snapshot_now()
     files = [path for path in node.settings.data.rglob("*") if path.is_file()]
     media = {
@@ -45,7 +53,7 @@ async def markers_on_disk(site: Site) -> dict[str, set[bytes]]:
     await site.admin.must("POST", "/v1/jobs/cancel", {"ids": ids})
     media["backup"].append((await site.backup()).read_bytes())  # which flushes the history
     media["history"] = [*_cells(node.settings.data / "history.sqlite")]
-    media["journal"] = [path.read_bytes().rstrip(b"\0") for path in files if "journal" in str(path)]
+    media["journal"] = [*journal, *_journal(node.settings.data)]
     return {
         medium: {
             found for data in some for part in _unpacked(data) for found in MARKER.findall(part)
