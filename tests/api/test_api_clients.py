@@ -30,8 +30,6 @@ async def document(api, tmp_path):
     return path
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.skipif(
     find_spec("openapi_python_client") is None, reason="needs pip install --group contract"
 )
@@ -54,12 +52,10 @@ async def test_a_python_client(api, document, tmp_path, monkeypatch):
     assert "ok" in await run(tmp_path / "made", sys.executable, "client.py", api.url)
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(
     shutil.which("node") is None or not MODULES.is_dir(),
     reason="needs Node, and npm ci in tests/api/clients",
 )
-@pytest.mark.slow
 async def test_a_typescript_client(api, document, tmp_path):
     (tmp_path / "node_modules").symlink_to(MODULES)
     for name in ("client.ts", "package.json"):

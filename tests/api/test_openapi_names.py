@@ -27,7 +27,6 @@ def component(document: Any, schema: Any) -> Any:
     return document["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
 
 
-@pytest.mark.slow
 def test_each_diff_has_its_own_parameters(document: Any) -> None:
     of_schedule = parameters(document, "post", "/v1/schedules/{schedule_id}/diff")
     assert "count" in of_schedule

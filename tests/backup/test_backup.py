@@ -61,7 +61,6 @@ def test_every_damaged_byte_of_the_state_is_noticed(tmp_path: Path) -> None:
             bundle.check()
 
 
-@pytest.mark.slow
 def test_every_damaged_byte_of_the_manifest_is_noticed(tmp_path: Path) -> None:
     path = tmp_path / "b.tar"
     write_backup(path, replayed(2), 20)

@@ -72,7 +72,6 @@ ODD = {
 }
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("name", ODD)
 def test_a_renamed_compressed_or_repacked_backup_is_read(
     name: str, backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -75,7 +75,6 @@ def test_a_torn_end_of_kept_log_is_not_read(tmp_path: Path) -> None:
     assert replayed_to(replayed(3), 30, ReplayTarget(tmp_path)) == (1, 40)
 
 
-@pytest.mark.slow
 def test_every_damaged_byte_of_kept_log_is_noticed(tmp_path: Path) -> None:
     keep(tmp_path, NODE_A, 4, 6)
     (file,) = archived_log_files(tmp_path)
@@ -148,7 +147,6 @@ def test_an_idle_log_file_is_pruned_and_its_writer_starts_a_new_one(tmp_path: Pa
     assert replayed_to(replayed(4), 40, ReplayTarget(backup_folder.folder)) == (2, 60)
 
 
-@pytest.mark.slow
 def test_more_files_of_kept_log_than_may_be_open(tmp_path: Path) -> None:
     state = State()
     for number, batch in enumerate(batches(200), 1):

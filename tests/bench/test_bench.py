@@ -52,7 +52,6 @@ async def test_the_benchmarks_in_one_process_can_write_scratch_files() -> None:
         assert bytes(spilled) == b"payload"
 
 
-@pytest.mark.slow
 def test_circuit_breaker_spares_a_failed_service_and_all_jobs_complete() -> None:
     jobs, slots, breaker = OUTAGE
     met = run_virtual(policy.outage(jobs, slots, 600, breaker))
@@ -64,7 +63,6 @@ def end_to_end(rate: str, holds: bool = True) -> Result:
     return Result("P2", "end to end", {"rate": rate, "cpu": "0.4 s"}, ">= 50,000", holds)
 
 
-@pytest.mark.slow
 def test_a_run_fills_in_its_worst_correct_results_and_keeps_the_rest(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -233,7 +231,6 @@ def test_machine_report_shows_speed_sync_latency_and_steal_time() -> None:
     assert "25.0% of the CPU time" in text
 
 
-@pytest.mark.slow
 def test_machine_probe_measures_loop_and_sync_times(tmp_path: Path) -> None:
     seen = machine.weather(tmp_path)
     assert seen.loop_ms > 0 and 0 < seen.sync_p50_ms <= seen.sync_p99_ms

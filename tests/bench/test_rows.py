@@ -21,7 +21,7 @@ from chaos.live.processes import LocalCluster
 from quorate import Client
 from quorate.wire.tenants import Quotas
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
 TINY = Scale(
     name="tiny",
@@ -110,7 +110,6 @@ def patient_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUORATE_ELECTION_MAX_MS", "4000")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("row", ROWS, ids=NAMES.get)
 async def test_a_row_gives_its_results_with_the_right_outcome(
     row: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -130,7 +129,6 @@ async def test_a_row_gives_its_results_with_the_right_outcome(
     assert (row in report.page_figures(results)) == (row in report.WORDING)
 
 
-@pytest.mark.extended
 async def test_a_quota_shows_in_the_rate_of_one_api_key(tmp_path: Path) -> None:
     with requiring_keys():
         async with LocalCluster(tmp_path, nodes=1) as cluster, Client(cluster.urls) as admin:

@@ -6,7 +6,7 @@ import pytest
 
 from bench import shards
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 
 async def test_jobs_go_straight_to_their_cells_and_the_capacity_is_called_a_calculation(

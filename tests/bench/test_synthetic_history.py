@@ -7,8 +7,6 @@ import pytest
 from bench import synthetic_history
 from cluster.history.sqlite_store import HistoryDatabase
 
-pytestmark = pytest.mark.slow
-
 
 def test_repeated_chunks_get_later_times(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(synthetic_history, "MADE", 2)

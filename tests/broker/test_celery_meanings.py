@@ -40,7 +40,6 @@ def relayed(tmp_path: Path) -> Iterator[tuple[Project, Relay, Nodes]]:
         yield project, relay, nodes
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("priority", [0, 6])
 def test_queues_take_turns_and_a_due_countdown_keeps_its_place(
     project: Project, priority: int
@@ -55,7 +54,6 @@ def test_queues_take_turns_and_a_due_countdown_keeps_its_place(
     assert project.runs()[:4] == ["first", "mail", "countdown", "bulk"]
 
 
-@pytest.mark.slow
 @pytest.mark.counts_work
 def test_tasks_have_one_outcome_after_a_stall(relayed: tuple[Project, Relay, Nodes]) -> None:
     project, relay, nodes = relayed
@@ -81,7 +79,6 @@ def test_tasks_have_one_outcome_after_a_stall(relayed: tuple[Project, Relay, Nod
     assert project.runs() == ["early", "late", "succeeded"]
 
 
-@pytest.mark.slow
 @pytest.mark.counts_work
 def test_a_task_that_holds_the_gil_runs_once(relayed: tuple[Project, Relay, Nodes]) -> None:
     pytest.importorskip("gevent")
@@ -100,7 +97,6 @@ def test_an_eta_without_a_zone_is_in_utc(project: Project) -> None:
     assert abs(job.next_run - at) < timedelta(minutes=5)
 
 
-@pytest.mark.extended
 def test_purge_removes_countdowns_only_from_a_queue_without_a_worker(project: Project) -> None:
     project.call("echo", countdown=3_600)
     assert project.app.control.purge() == 1
@@ -112,8 +108,6 @@ def test_purge_removes_countdowns_only_from_a_queue_without_a_worker(project: Pr
     assert [project.jobs(each)[0].status for each in (countdown, ready)] == ["pending", "cancelled"]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_a_revoke_lasts_without_any_worker(project: Project) -> None:
     other = make_app(f"{project.url}-other")
     elsewhere = other.send_task("echo", task_id=f"same-{project.name}", countdown=3_600)
@@ -131,7 +125,6 @@ def test_a_revoke_lasts_without_any_worker(project: Project) -> None:
     assert {*project.runs()} == {f"revoked:{each}" for each in (countdown.id, member_id, later.id)}
 
 
-@pytest.mark.extended
 def test_purge_spares_a_due_countdown_that_waits_for_a_worker(project: Project) -> None:
     project.worker("solo")
     project.call("echo").get(PATIENCE)
@@ -142,8 +135,6 @@ def test_purge_spares_a_due_countdown_that_waits_for_a_worker(project: Project) 
     assert [project.jobs(each)[0].status for each in (due, ready)] == ["pending", "cancelled"]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_a_revoke_is_broadcast_before_one_request_cancels_all_tasks(
     project: Project, monkeypatch: Any
 ) -> None:
@@ -188,7 +179,6 @@ def test_a_prefix_tells_a_numeric_task_id_from_a_job_id(project: Project) -> Non
     assert project.client.jobs.get(f"task:{first.id}").id == second.id
 
 
-@pytest.mark.slow
 def test_the_replay_of_a_chord_member_warns_with_another_backend(project: Project) -> None:
     (project.folder / "results").mkdir()
     backend = project.app.conf.result_backend = f"file://{project.folder}/results"
@@ -204,8 +194,6 @@ def test_the_replay_of_a_chord_member_warns_with_another_backend(project: Projec
     assert [f"{each.id} is a replayed member" in log for each in results] == [True, True, False]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("is_ordered", [True, False])
 def test_replays_complete_a_chord_that_redis_counts(project: Project, is_ordered: bool) -> None:
     pytest.importorskip("redis")
@@ -242,8 +230,6 @@ def test_replays_complete_a_chord_that_redis_counts(project: Project, is_ordered
         assert (len(project.jobs(body)), project.runs()) == (1, ["failed"])
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_a_result_keeps_any_number_of_children(project: Project) -> None:
     children = [project.app.AsyncResult(f"{n:036}") for n in range(90_000)]
     project.app.backend.mark_as_done("parent", 7, Context(id="parent", _children=children))
@@ -292,8 +278,6 @@ def test_transient_messages_wait_in_a_durable_queue(project: Project) -> None:
             views.get(timeout=0.5)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_many_threads_get_their_rpc_results(project: Project) -> None:
     project.app.conf.update(result_backend="rpc://", broker_pool_limit=64)
     all_sent = threading.Barrier(64, action=lambda: project.worker(backend="rpc://"))
@@ -321,8 +305,6 @@ def test_beat_pins_a_record_only_until_its_entry_is_due_again(project: Project) 
     assert not beat._record_of("name", hourly, {}).pinned
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_a_worker_without_prefetch_takes_only_what_it_can_start(project: Project) -> None:
     project.worker(worker_disable_prefetch=True)
     for name in "ab":

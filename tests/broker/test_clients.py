@@ -200,8 +200,6 @@ def test_members_of_a_chord_may_run_again_at_any_point(
     assert len(project.jobs(result)) == 2
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_evicted_results_come_from_the_history(tmp_path: Path, monkeypatch: Any) -> None:
     from cluster.services.broker import records
     from quorate.testing import local_node
@@ -236,8 +234,6 @@ def test_evicted_results_come_from_the_history(tmp_path: Path, monkeypatch: Any)
         thread.stop()
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_tenants_with_keys_and_tls(tmp_path: Path) -> None:
     server, ca = Quorate(tmp_path, 1, has_tls=True), tmp_path / "ca.crt"
     thread = LoopThread(server.stop)

@@ -14,7 +14,7 @@ pytest.importorskip("celery")
 from .conftest import PATIENCE, Project, until
 from .programs import running_redis
 
-pytestmark = [pytest.mark.real, pytest.mark.slow]
+pytestmark = pytest.mark.real
 
 
 @pytest.fixture(params=["quorate", pytest.param("redis", marks=pytest.mark.nightly)])
@@ -43,7 +43,6 @@ def test_a_key_of_the_backend_expires(either: Project) -> None:
     assert backend.get("later") == b"1"
 
 
-@pytest.mark.extended
 def test_query_task_finds_a_countdown(either: Project) -> None:
     either.worker()
     result = either.call("echo", 5, countdown=600)
@@ -56,7 +55,6 @@ def test_query_task_finds_a_countdown(either: Project) -> None:
     assert (state, info["name"], info["args"]) == ("scheduled", "echo", [5])
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("pool", ["gevent", "prefork"])  # The others cannot terminate a task.
 def test_a_terminated_task_is_revoked(either: Project, pool: str) -> None:
     either.worker(pool)
@@ -109,7 +107,6 @@ def test_two_sites_each_send_all_their_runs(either: Project) -> None:
     assert either.runs().count("south") >= 3
 
 
-@pytest.mark.extended
 def test_a_due_countdown_starts_before_the_tasks_that_are_fetched_with_it(either: Project) -> None:
     past = datetime.now(UTC) - timedelta(seconds=1)
     for _ in range(10):

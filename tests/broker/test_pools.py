@@ -20,10 +20,9 @@ from kombu.exceptions import OperationalError
 from .conftest import PATIENCE, Nodes, Project, until
 
 pytestmark = pytest.mark.real
-OTHER_POOLS = [pytest.param(each, marks=pytest.mark.slow) for each in ("threads", "gevent", "solo")]
 
 
-@pytest.fixture(scope="module", params=["prefork", *OTHER_POOLS])
+@pytest.fixture(scope="module", params=["prefork", "threads", "gevent", "solo"])
 def served(
     request: pytest.FixtureRequest, nodes: Nodes, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Project]:
@@ -90,7 +89,6 @@ def test_a_waiting_caller_sees_every_state(served: Project) -> None:
     assert [each["result"] for each in seen] == [*({"step": n} for n in range(5)), "progress"]
 
 
-@pytest.mark.extended
 def test_groups_and_chords(served: Project) -> None:
     header, body = [served.signature("echo", n) for n in range(5)], served.signature("echo")
     assert group(header)().get(PATIENCE) == [*range(5)]

@@ -18,7 +18,7 @@ from quorate.contrib.broker import beat
 
 from .conftest import PATIENCE, Project, running_nodes, until
 
-pytestmark = [pytest.mark.real, pytest.mark.slow]
+pytestmark = pytest.mark.real
 
 SCHEDULE = {"tick": {"task": "record", "args": ["tick"], "schedule": 1.0}}
 
@@ -44,7 +44,6 @@ def restrict(project: Project, queue: str) -> None:
     project.url = f"quorate://:{key}@{project.url.partition('@')[2]}"
 
 
-@pytest.mark.extended
 def test_a_key_for_a_namespace_can_do_everything_there(project: Project) -> None:
     restrict(project, f"{project.name}:*")
     project.worker("threads", "--task-events")
@@ -74,7 +73,6 @@ def test_a_worker_and_two_beats_run_with_a_key_for_one_queue(project: Project) -
     assert "gets no control commands" in logs[0].read_text()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("backend", ["quorate://", "rpc://"])
 def test_a_worker_that_could_store_no_result_names_the_key_that_it_needs(
     project: Project, backend: str

@@ -39,7 +39,6 @@ def test_only_tasks_with_acks_late_or_unstarted_ones_run_after_a_kill(project: P
     assert project.ended_job(early).status == "completed"
 
 
-@pytest.mark.extended
 def test_a_worker_logs_a_waiting_task_that_no_worker_knows(project: Project) -> None:
     project.app.send_task("elsewhere", queue="unserved")
     result, log = project.app.send_task("misspelt"), project.folder / "celery-0.log"
@@ -76,7 +75,7 @@ def test_tasks_that_a_pool_process_does_not_survive(project: Project) -> None:
 @pytest.mark.parametrize(
     "pool",
     [
-        pytest.param("prefork", marks=pytest.mark.slow),
+        "prefork",
         pytest.param("threads", marks=pytest.mark.nightly),
     ],
 )
@@ -96,7 +95,6 @@ def test_a_paused_worker_does_not_start_the_tasks_that_it_has_lost(
 
 
 @pytest.mark.counts_work
-@pytest.mark.slow
 def test_a_drained_worker_finishes_its_tasks_and_returns_the_rest(project: Project) -> None:
     worker = project.worker("prefork")
     running = [project.call("hold", "go"), project.call("hold_late", "go")]
@@ -111,8 +109,6 @@ def test_a_drained_worker_finishes_its_tasks_and_returns_the_rest(project: Proje
     assert sorted(project.runs()) == [*"0123", "go", "go"]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_priorities_protocol_1_and_another_backend(project: Project) -> None:
     project.app.conf.update(result_backend="rpc://", task_protocol=1)
     results = [project.call("record", n, priority=n) for n in (9, 0, 5)]
@@ -123,7 +119,6 @@ def test_priorities_protocol_1_and_another_backend(project: Project) -> None:
 
 
 @pytest.mark.counts_work
-@pytest.mark.slow
 def test_several_beats_send_each_run_once(project: Project) -> None:
     schedule = {name: {"task": name, "args": [1], "schedule": 1.0} for name in ("echo", "read")}
 
@@ -148,7 +143,7 @@ def test_several_beats_send_each_run_once(project: Project) -> None:
 @pytest.mark.parametrize(
     ("chords", "kills"),
     [
-        pytest.param(3, 2, marks=[pytest.mark.slow, pytest.mark.timeout(900)]),
+        pytest.param(3, 2, marks=pytest.mark.timeout(900)),
         pytest.param(100, 12, marks=[pytest.mark.nightly, pytest.mark.timeout(2_700)]),
     ],
 )

@@ -10,7 +10,6 @@ pytest.importorskip("cryptography", reason="encryption needs the package cryptog
 KEY = {"name": "web", "role": "submitter", "tenant": "red", "answers": True}
 
 
-@pytest.mark.slow
 async def test_the_key_answers_in_its_tenants_cell(tmp_path: Path) -> None:
     async with running_cells(tmp_path, has_tls=False) as cells:
         state = (await cells.add("east")).raft.state

@@ -74,7 +74,6 @@ def forwarded(cells: Cells, by: str, to: str) -> int:
     return int(runtime._router.forwarded[to])
 
 
-@pytest.mark.slow
 async def test_any_node_serves_a_tenant_from_its_own_cell_and_hides_it_from_others(
     cells: Cells,
 ) -> None:
@@ -118,7 +117,6 @@ async def test_any_node_serves_a_tenant_from_its_own_cell_and_hides_it_from_othe
     assert b'quorate_cell_ready{name="c2"} 1' in metrics.raw
 
 
-@pytest.mark.slow
 async def test_a_key_without_a_tenant_follows_names_and_ids_but_never_spans_cells(
     cells: Cells,
 ) -> None:
@@ -159,7 +157,6 @@ async def test_a_key_without_a_tenant_follows_names_and_ids_but_never_spans_cell
     assert (jobs_in(cells, "home"), jobs_in(cells, "c2")) == (1, 3)
 
 
-@pytest.mark.slow
 async def test_webhooks_and_check_ins_reach_their_tenant_without_a_key(cells: Cells) -> None:
     red = await cells.tenant("red", "c2")
     hook = {"sender": "github", "secret": "x" * 8, "job": {"name": "t"}}
@@ -175,7 +172,6 @@ async def test_webhooks_and_check_ins_reach_their_tenant_without_a_key(cells: Ce
     assert (await cells.must("c2", "GET", "/v1/checkins/c", key=red))["state"] == "ok"
 
 
-@pytest.mark.slow
 async def test_keys_are_managed_through_any_cell_and_a_revocation_holds_everywhere(
     cells: Cells,
 ) -> None:
@@ -199,7 +195,6 @@ async def test_keys_are_managed_through_any_cell_and_a_revocation_holds_everywhe
     assert "revoke" in [entry["action"] for entry in trail["items"]]
 
 
-@pytest.mark.slow
 async def test_sign_ons_are_copied_and_removed(cells: Cells) -> None:
     async def names_are(*names: str) -> bool:
         return (await cells.must("c2", "GET", "/v1/access", key=""))["sign_on"] == list(names)
@@ -211,7 +206,6 @@ async def test_sign_ons_are_copied_and_removed(cells: Cells) -> None:
     assert await names_are("people")
 
 
-@pytest.mark.slow
 async def test_a_new_key_is_not_called_invalid_by_a_cell_that_is_behind(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,7 +217,6 @@ async def test_a_new_key_is_not_called_invalid_by_a_cell_that_is_behind(
     assert (await cells.call("home", "GET", "/v1/jobs", key=new)).refusal == (503, "not_ready")
 
 
-@pytest.mark.slow
 async def test_a_cell_works_while_another_is_down_and_catches_up(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -251,7 +244,6 @@ async def test_a_cell_works_while_another_is_down_and_catches_up(
     assert (await cells.call("c2", "GET", "/v1/jobs", key=red)).status == 401
 
 
-@pytest.mark.slow
 async def test_only_a_new_tenant_is_placed_and_its_deletion_covers_its_cell(cells: Cells) -> None:
     red = await cells.tenant("red", "c2")
     await cells.key(tenant="blue")
@@ -275,7 +267,6 @@ async def test_only_a_new_tenant_is_placed_and_its_deletion_covers_its_cell(cell
     assert len((await cells.must("home", "GET", "/v1/cells"))["items"]) == 1
 
 
-@pytest.mark.slow
 async def test_a_cluster_that_cannot_be_a_cell_is_refused_and_nothing_changes(
     tmp_path: Path,
 ) -> None:
@@ -298,7 +289,6 @@ async def test_a_cluster_that_cannot_be_a_cell_is_refused_and_nothing_changes(
             assert (node.parts.cells, directory.identity(node.raft.state)) == (None, None)
 
 
-@pytest.mark.slow
 async def test_a_restored_cell_waits_for_home_and_then_forgets_revoked_keys(cells: Cells) -> None:
     red, revoked = await cells.tenant("red", "c2"), await cells.key(tenant="red")
     await cells.must("c2", "POST", "/v1/jobs", JOB, red)
@@ -322,7 +312,6 @@ async def test_a_restored_cell_waits_for_home_and_then_forgets_revoked_keys(cell
     await until(lambda: copy.leader_duties.is_running)
 
 
-@pytest.mark.slow
 async def test_a_restored_home_learns_the_cells_and_keeps_what_no_split_has_copied(
     tmp_path: Path,
 ) -> None:
@@ -341,7 +330,6 @@ async def test_a_restored_home_learns_the_cells_and_keeps_what_no_split_has_copi
         assert (await cells.must("home", "GET", "/v1/cells/home"))["stranded_tenants"] == ["red"]
 
 
-@pytest.mark.slow
 async def test_a_cell_of_three_nodes_is_followed_through_a_change_of_leader(
     tmp_path: Path,
 ) -> None:
@@ -369,7 +357,6 @@ async def test_a_cell_of_three_nodes_is_followed_through_a_change_of_leader(
         await until(is_served)
 
 
-@pytest.mark.slow
 async def test_workers_and_clients_find_their_cell_and_then_need_no_other(
     plain: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -416,7 +403,6 @@ async def test_a_shared_worker_is_told_that_it_serves_only_one_cell(
 
 
 @pytest.mark.counts_work
-@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
@@ -441,7 +427,6 @@ async def test_the_backup_drill_restores_one_cell_and_leaves_the_others_alone(
     assert directory.cells(other).find(cell).urls == (plain.url(cell),)
 
 
-@pytest.mark.slow
 async def test_the_command_line_shows_one_cell_or_all(
     plain: Cells, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -74,7 +74,6 @@ async def test_the_new_nodes_do_not_count_as_members_of_their_region(cells: Cell
     assert layout_of(standby).regions == before, "the lease and a failover count these members"
 
 
-@pytest.mark.slow
 async def test_the_handover_waits_until_the_standby_knows_the_new_cell(cells: Cells) -> None:
     home, standby = cells.nodes["home"], cells.nodes["standby"]
     await standby.stop()
@@ -91,7 +90,6 @@ async def test_the_handover_waits_until_the_standby_knows_the_new_cell(cells: Ce
     assert directory.cell_of(home.raft.state, "red") == "c2"
 
 
-@pytest.mark.slow
 async def test_a_new_node_founds_its_cell_after_a_failover_of_the_old_cell(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,7 +133,6 @@ async def test_a_cell_without_a_split_is_not_taken_for_an_older_release(cells: C
         assert isinstance(error, NotFound) and "older release" not in str(error)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("region", ["eu", "us", ""])
 async def test_a_failover_does_not_mistake_the_new_cell_for_the_old_one(
     cells: Cells, monkeypatch: pytest.MonkeyPatch, region: str

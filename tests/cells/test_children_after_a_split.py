@@ -13,7 +13,6 @@ from tests.cells.cell_rig import ADMIN, running_cells, until
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
 
-@pytest.mark.slow
 async def test_the_old_cell_still_decrypts_their_payloads_and_results(tmp_path: Path) -> None:
     """Release 0.7.0 wrote the commands that encrypt red and submit the child, with
     `tests/api/stored_logs/make.py`."""

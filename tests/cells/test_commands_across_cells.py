@@ -66,13 +66,11 @@ def commands_of(parser: argparse.ArgumentParser, *words: str) -> Iterator[str]:
                     yield from commands_of(child, *words, word)
 
 
-@pytest.mark.slow
 def test_every_command_with_its_own_way_to_run_in_cells_exists() -> None:
     commands = {*commands_of(build_parser())}
     assert {*SCOPES} <= commands | {each.partition(" ")[0] for each in commands}
 
 
-@pytest.mark.slow
 async def test_an_emergency_stop_covers_all_cells_or_fails(cells: Cells, quorate: Quorate) -> None:
     await cells.tenant("red", "c2")
     jobs = [
@@ -98,7 +96,6 @@ async def test_a_backup_names_the_cells_that_it_leaves_out(cells: Cells, quorate
     assert "only the cell home, and not c2: choose with --cell NAME\n" in complaint
 
 
-@pytest.mark.slow
 async def test_a_command_names_the_cells_that_it_leaves_out(
     cells: Cells, quorate: Quorate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,7 +119,6 @@ async def test_a_command_names_the_cells_that_it_leaves_out(
     assert "covers" not in (await quorate("jobs list"))[2]
 
 
-@pytest.mark.slow
 async def test_all_cells_share_the_input_but_never_an_output_file(
     cells: Cells, quorate: Quorate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,7 +147,6 @@ async def test_a_tenant_is_not_placed_away_from_what_starts_its_jobs(cells: Cell
     await cells.tenant("red", "c2")
 
 
-@pytest.mark.slow
 async def test_the_client_divides_its_own_batches(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -333,7 +328,6 @@ async def test_an_emergency_stop_does_not_wait_for_a_silent_cell(
     assert (await stop)[0] == 0
 
 
-@pytest.mark.slow
 async def test_a_new_cell_joins_an_emergency_stop(cells: Cells) -> None:
     for path in ("queues/*", "queues/a", "tasks/t"):
         await cells.must("home", "POST", f"/v1/{path}/pause", {})
@@ -355,7 +349,6 @@ async def test_an_unconfirmed_cell_cannot_be_searched_for_stranded_jobs(
     assert code == 1 and "home is unconfirmed" in complaint
 
 
-@pytest.mark.slow
 async def test_a_shared_application_is_deployed_in_all_cells_and_scheduled_in_one(
     cells: Cells, quorate: Quorate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -382,7 +375,6 @@ async def test_a_shared_application_is_deployed_in_all_cells_and_scheduled_in_on
     assert len((await quorate("queues pause default"))[1]) == 2
 
 
-@pytest.mark.slow
 async def test_a_pin_covers_the_cells_that_have_the_application(
     cells: Cells, quorate: Quorate
 ) -> None:
@@ -399,7 +391,6 @@ async def test_a_pin_covers_the_cells_that_have_the_application(
     assert [bool(app["pinned"]) for app in (await quorate("apps pin shop"))[1]] == [True, True]
 
 
-@pytest.mark.slow
 async def test_a_schedule_that_stops_outside_its_cell_asks_for_a_worker_there(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -432,7 +423,6 @@ async def problems_about(app: Scheduler, subject: str) -> list[Any]:
     return [each for each in await app.client.problems.list() if subject in each.text]
 
 
-@pytest.mark.slow
 async def test_a_release_is_promoted_once_it_is_ready_in_all_cells(
     cells: Cells, quorate: Quorate
 ) -> None:
@@ -466,7 +456,6 @@ async def erase_a_job(cells: Cells, cell: str) -> None:
         await client.jobs.erase([job.id])
 
 
-@pytest.mark.slow
 async def test_waiting_for_a_scrub_covers_all_cells(cells: Cells, quorate: Quorate) -> None:
     await erase_a_job(cells, "c2")
     code, (proof,), errors = await quorate("cluster scrub --wait")
@@ -483,7 +472,6 @@ async def test_waiting_for_a_scrub_covers_all_cells(cells: Cells, quorate: Quora
     assert "c2: the wait timed out" in errors and "home" not in errors
 
 
-@pytest.mark.slow
 async def test_an_unreachable_cell_is_never_clean(cells: Cells, quorate: Quorate) -> None:
     await cells.nodes["c2"].stop()
     code, printed, errors = await quorate("cluster scrub --wait --retry-seconds 0")
@@ -491,7 +479,6 @@ async def test_an_unreachable_cell_is_never_clean(cells: Cells, quorate: Quorate
     assert "not confirmed in c2" in errors
 
 
-@pytest.mark.slow
 async def test_a_scrub_of_chosen_cells_prints_one_object_for_each(
     cells: Cells, quorate: Quorate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -508,7 +495,6 @@ async def test_a_scrub_of_chosen_cells_prints_one_object_for_each(
         assert await objects("--wait") == [False]
 
 
-@pytest.mark.slow
 async def test_a_plan_names_the_tenants_that_it_has_not_checked(
     cells: Cells,
     quorate: Quorate,

@@ -12,7 +12,6 @@ from tests.cells.cell_rig import running_cells, until
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
 
-@pytest.mark.slow
 async def test_a_key_that_only_another_cell_sees(tmp_path: Path) -> None:
     async with running_cells(tmp_path, has_tls=False) as cells:
         state = (await cells.add("east")).raft.state

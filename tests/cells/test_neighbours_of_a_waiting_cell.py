@@ -17,7 +17,6 @@ from quorate import Client, Scheduler, Worker
 from tests.cells.cell_rig import ADMIN, Cells, running_cells, until
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
-pytestmark = pytest.mark.slow
 
 JOB = {"name": "note"}
 OUTAGE_SECONDS = 80  # By then, a client avoids a silent node for more than a minute.

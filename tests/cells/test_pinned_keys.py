@@ -110,7 +110,6 @@ async def outcomes_of_all_requests(folder: Path, *, fast_paths: bool) -> dict[st
         return found
 
 
-@pytest.mark.slow
 async def test_both_paths_give_the_same_answers_and_store_the_same_jobs(
     tmp_path: Path, fast_requests: list[str]
 ) -> None:
@@ -135,7 +134,6 @@ async def test_an_unconfirmed_cell_neither_accepts_nor_shows_a_job(tmp_path: Pat
             assert (await call(cells, "c2", *request, key)).refusal == (503, "not_ready")
 
 
-@pytest.mark.slow
 async def test_a_client_that_knows_two_cells_starts_while_home_is_down(tmp_path: Path) -> None:
     async with running_cells(tmp_path, "c2", has_tls=False) as cells:
         nodes = f"{cells.url('home')},{cells.url('c2')}"

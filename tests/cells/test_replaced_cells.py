@@ -47,7 +47,6 @@ async def assert_replaced(cells: Cells, node: Node, key: str) -> None:
     assert (await cells.call(url, "POST", "/v1/cells/confirm")).status == 409
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(("cell", "via"), [("c2", "home"), ("home", "c2")])
 async def test_an_emptied_cell_takes_no_forwarded_request(
     cells: Cells, cell: str, via: str
@@ -63,7 +62,6 @@ async def test_an_emptied_cell_takes_no_forwarded_request(
         await until_served(cells, "home", red)
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(("cell", "other"), [("c2", "home"), ("home", "c2")])
 async def test_a_cell_that_was_restored_elsewhere_does_not_serve_when_it_returns(
@@ -88,8 +86,6 @@ async def test_a_cell_that_was_restored_elsewhere_does_not_serve_when_it_returns
     await assert_replaced(cells, old, red)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize(("cell", "other"), [("c2", "home"), ("home", "c2")])
 async def test_cells_follow_a_failover_although_the_old_primary_answers(
     cells: Cells, cell: str, other: str, monkeypatch: pytest.MonkeyPatch

@@ -14,7 +14,6 @@ from quorate.wire.cluster import WARNINGS_HEADER
 from tests.cells.cell_rig import Cells, running_cells, until
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
-pytestmark = pytest.mark.slow
 
 JOB = {"name": "send", "queue": "mail", "payload": "very-private"}
 QUOTAS = {"jobs": 7, "running": 2}

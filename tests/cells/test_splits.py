@@ -102,7 +102,6 @@ async def test_a_rule_or_webhook_without_a_tenant_may_not_start_jobs_across_the_
     await cells.must("home", "PUT", SPLIT, asked)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
@@ -138,7 +137,6 @@ async def test_a_node_without_the_key_holds_the_split_up_until_it_is_cancelled(
     assert (await cells.must("home", "GET", f"/v1/jobs/{job_id}", key=red))["status"] == "pending"
 
 
-@pytest.mark.slow
 async def test_the_old_cell_keeps_its_log_until_a_failed_founding_is_repeated(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,7 +219,6 @@ async def test_only_the_copy_that_a_split_left_is_deleted(cells: Cells, has_serv
     assert len(home.raft.state.tables.jobs) == 2 * has_served
 
 
-@pytest.mark.slow
 async def test_cells_are_added_and_split_while_the_secret_changes(tmp_path: Path) -> None:
     before = {"cluster_secret": "o" * 20, "accepted_cluster_secret": "n" * 20}
     after = {"cluster_secret": "n" * 20, "accepted_cluster_secret": "o" * 20}
@@ -251,7 +248,6 @@ async def test_cells_are_added_and_split_while_the_secret_changes(tmp_path: Path
         await until(accepts_job)
 
 
-@pytest.mark.slow
 async def test_a_split_into_one_node_leaves_no_warning(cells: Cells) -> None:
     home = cells.nodes["home"]
     await cells.key(tenant="red")

@@ -86,7 +86,6 @@ class Shop:
         )
 
 
-@pytest.mark.slow
 async def test_a_split_moves_the_types_of_a_tenant(tmp_path: Path) -> None:
     async with running_cells(tmp_path, has_tls=False) as cells:
         home = cells.nodes["home"]
@@ -102,7 +101,6 @@ async def test_a_split_moves_the_types_of_a_tenant(tmp_path: Path) -> None:
 
 
 @pytest.mark.real
-@pytest.mark.slow
 async def test_a_backup_has_the_types(tmp_path: Path) -> None:
     async with running_cells(tmp_path, has_tls=False) as cells:
         shop = Shop(cells.url("home"), ADMIN)

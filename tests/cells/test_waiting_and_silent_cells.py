@@ -16,7 +16,6 @@ from tests.cells.cell_rig import ADMIN, until
 from tests.cells.sharded_shop import Shop, running_shop
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
-pytestmark = pytest.mark.slow
 
 Quorate = Callable[[str], Awaitable[None]]
 OTHER = {"home": "c2", "c2": "home"}

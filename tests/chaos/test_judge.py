@@ -285,7 +285,6 @@ def test_a_node_that_lost_its_data_may_lack_earlier_jobs() -> None:
     assert judge(history) == []
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(("rule", "words", "lie"), PLANTED, ids=[each[1] for each in PLANTED])
 def test_a_planted_fault_is_found(rule: str, words: str, lie: Callable[[History], None]) -> None:
     history = honest()

@@ -10,7 +10,6 @@ from chaos.live.processes import ROOT
 pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(300)]
 
 
-@pytest.mark.slow
 def test_a_killed_load_has_every_row_once() -> None:
     argv = [sys.executable, "-m", "chaos.live.tables", "--target", "sqlite"]
     argv += ["--rows", "10000", "--batch", "200", "--kills", "2"]

@@ -113,7 +113,6 @@ def random_history(rng: Random) -> list[Operation]:
     return history
 
 
-@pytest.mark.slow
 def test_the_checker_agrees_with_trying_every_order() -> None:
     rng = Random(20)
     verdicts = [0, 0]

@@ -25,7 +25,6 @@ class Calm(flows.Stage):
         """Kills nothing."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "scale", "says"),
     [

@@ -23,7 +23,6 @@ def test_a_first_port_outside_the_usable_range_is_refused(
     assert not processes.taken
 
 
-@pytest.mark.slow
 def test_the_search_for_a_port_ends_when_all_are_taken() -> None:
     processes.use_only(19_500, 500)
     assert {*range(1 << 16)} - processes.taken == {*range(19_500, 20_000)}

@@ -17,7 +17,6 @@ pytestmark = [
 ]
 
 
-@pytest.mark.extended
 def test_programs_are_killed_when_the_client_dies(tmp_path: Path) -> None:
     """Closing stdout simulates the client's death. EOF on the FIFO shows the program's exit."""
     program, pipe = tmp_path / "program.py", tmp_path / "pipe"

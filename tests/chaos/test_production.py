@@ -49,7 +49,7 @@ def folder(request: pytest.FixtureRequest) -> Iterator[Path]:
 @pytest.mark.parametrize(
     ("seconds", "seed"),
     [
-        pytest.param(60, 1, marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
+        pytest.param(60, 1, marks=pytest.mark.timeout(600)),
         *(pytest.param(1200, seed, marks=NIGHTLY) for seed in (1, 2, 3)),
     ],
 )

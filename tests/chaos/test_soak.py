@@ -57,7 +57,6 @@ def test_constant_usage_is_flat() -> None:
     assert growths[0].minutes == pytest.approx(40, abs=0.1)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("column", "level", "leak_per_hour"),
     [
@@ -112,7 +111,6 @@ def test_an_incarnation_with_few_samples_is_not_judged() -> None:
     assert judge([sample(n * EVERY_S) for n in range(11)]) == []
 
 
-@pytest.mark.slow
 def test_an_incarnation_under_half_the_soak_counts_only_for_peaks() -> None:
     def leaking(at: float) -> float:
         return (100 + 100 * at) * MIB

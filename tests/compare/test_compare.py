@@ -90,7 +90,6 @@ def releases() -> None:
 
 
 @pytest.mark.real
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("releases")
 def test_a_sample_differs_from_the_last_release_only_as_intended(tmp_path: Path) -> None:
@@ -98,7 +97,6 @@ def test_a_sample_differs_from_the_last_release_only_as_intended(tmp_path: Path)
 
 
 @pytest.mark.real
-@pytest.mark.slow
 @pytest.mark.usefixtures("releases")
 def test_a_regression_is_found(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (candidate := tmp_path / "candidate").mkdir()

@@ -30,7 +30,6 @@ def texts() -> Iterator[tuple[Path, str]]:
             yield path.relative_to(ROOT), path.read_text(encoding="utf-8", errors="replace")
 
 
-@pytest.mark.slow
 def test_no_file_fetches_quorate_from_an_index() -> None:
     found = [
         f"{path}: {line}"

@@ -70,7 +70,6 @@ async def test_metrics_are_well_formed_and_all_that_alerts_ask_for() -> None:
     assert named <= exported | OPTIONAL, "an alert asks for a metric that no node has"
 
 
-@pytest.mark.extended
 def test_every_alert_was_seen_firing() -> None:
     ended = promtool("test", "rules", str(FIRING))
     assert ended.returncode == 0, (ended.stdout + ended.stderr).decode()

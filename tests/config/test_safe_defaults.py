@@ -23,7 +23,7 @@ from quorate.utils.child_processes import stop_children
 from tests.config import shipped_files
 from tests.config.shipped_files import Deployment, Process, Texts, mounted
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 PATIENCE_S = 60
 HOST_NAME = re.compile(r"\b[a-z][\w.-]*(?=:(?:7001|8000)\b)")
@@ -116,9 +116,9 @@ async def test_a_node_without_secret_files_names_all_that_it_lacks(network: Netw
     "render",
     [
         shipped_files.bare,
-        pytest.param(shipped_files.systemd, marks=pytest.mark.extended),
-        pytest.param(shipped_files.compose, marks=pytest.mark.extended),
-        pytest.param(shipped_files.kubernetes, marks=pytest.mark.extended),
+        shipped_files.systemd,
+        shipped_files.compose,
+        shipped_files.kubernetes,
         pytest.param(shipped_files.chart, marks=NEEDS_HELM),
     ],
 )

@@ -34,8 +34,6 @@ def test_a_resource_type_without_a_kind_is_found(monkeypatch: pytest.MonkeyPatch
         parts_of(State())
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.usefixtures("every_way")
 async def test_the_rows_of_every_table_are_counted(site: Site) -> None:
     caller = await site.tenant(ENCRYPTED)

@@ -53,8 +53,6 @@ pytestmark = pytest.mark.real
 DOCUMENT = document()
 ROUTES = routes_of(DOCUMENT)
 RESOURCES = sorted({route.resource for route in ROUTES})
-# The sweep of each of these resources takes several seconds.
-LARGE = ("apps", "dlq", "jobs", "schedules", "steps", "templates", "workers", "workflows")
 
 # Routes that are not sent anything, and why.
 EXEMPT = {
@@ -176,12 +174,8 @@ def checked_routes(resource: str) -> list[Route]:
     return [route for route in ROUTES if route.resource == resource and route.name not in EXEMPT]
 
 
-@pytest.mark.extended
 @pytest.mark.timeout(600)  # Tracing the routes of jobs can take minutes on a busy machine.
-@pytest.mark.parametrize(
-    "resource",
-    [pytest.param(each, marks=[pytest.mark.slow] * (each in LARGE)) for each in RESOURCES],
-)
+@pytest.mark.parametrize("resource", RESOURCES)
 async def test_no_input_breaks_a_route(resource: str, tmp_path: Path, meter: Meter) -> None:
     findings = await findings_of(checked_routes(resource), tmp_path, meter)
     assert not findings, "\n".join(map(str, findings))
@@ -201,8 +195,6 @@ async def test_no_input_breaks_a_route_in_depth(
     assert not findings, "\n".join(map(str, findings))
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_the_schema_says_which_names_a_path_refuses(tmp_path: Path, meter: Meter) -> None:
     """The caller has no tenant, because a tenant's name counts towards the length of some names."""
     findings: list[Finding] = []
@@ -244,7 +236,6 @@ def copies_for_each_character(note: str) -> None:
 CHECKIN = "PUT /v1/checkins/{name}"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fault", "kind"),
     [
@@ -287,7 +278,6 @@ async def test_a_write_that_breaks_later_reads_is_found(
     assert any("afterwards GET /v1/checkins?" in each.detail for each in findings)
 
 
-@pytest.mark.extended
 async def test_a_route_without_a_valid_request_is_reported(tmp_path: Path, meter: Meter) -> None:
     new = Route("POST", "/v1/snippets", {"parameters": [], "responses": {}})
     assert [each.kind for each in await findings_of([new], tmp_path, meter)] == [NO_VALID_REQUEST]

@@ -70,8 +70,6 @@ async def callers_of(site: Site, tenant: str) -> list[Caller]:
     return [*whole, await limited(site, tenant, "mail"), await limited(site, tenant, "mail", "x")]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("tenant", ["", ENCRYPTED])
 async def test_all_callers_of_a_queue_share_its_keys(site: Site, tenant: str) -> None:
     callers = await callers_of(site, tenant)
@@ -85,8 +83,6 @@ async def test_all_callers_of_a_queue_share_its_keys(site: Site, tenant: str) ->
     invariants.check_invariants(site.node.raft.state)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 async def test_tenants_and_limited_keys_of_other_queues_share_nothing(site: Site, way: str) -> None:
     callers = [await site.tenant("red", way), await site.tenant("blue", way), site.admin]
@@ -98,7 +94,6 @@ async def test_tenants_and_limited_keys_of_other_queues_share_nothing(site: Site
         assert [await use(each, key) for each in order] == ids, name
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("tenant", ["", "red"])
 async def test_every_caller_reaches_one_mailbox_and_repeats_no_message(
     site: Site, tenant: str
@@ -248,7 +243,6 @@ async def test_the_heir_of_a_tenant_gets_no_earlier_answer(site: Site) -> None:
     assert answers[0] != answers[1]
 
 
-@pytest.mark.slow
 async def test_keys_from_before_the_level_was_raised_still_match(tmp_path: Path) -> None:
     """Release 0.7.0 wrote the log at feature level 12, with `tests/api/stored_logs/make.py`. Each
     kind of caller has used each kind of key."""

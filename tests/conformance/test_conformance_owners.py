@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import msgspec
-import pytest
 from conformance_examples import (
     FAR,
     JOB,
@@ -117,7 +116,6 @@ async def owner_faults(site: Site, owner: Caller, route: str) -> list[str]:
     return faults
 
 
-@pytest.mark.slow
 async def test_an_operator_who_saves_what_it_reads_changes_nothing(site: Site) -> None:
     owner = await site.tenant("red")
     require_none([fault for route in edits() for fault in await owner_faults(site, owner, route)])

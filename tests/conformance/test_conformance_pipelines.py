@@ -56,9 +56,7 @@ async def markers_read(caller: Caller, runs: list[dict[str, str]]) -> set[bytes]
     return found
 
 
-@pytest.mark.extended
 @pytest.mark.real
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 async def test_pipelines_with_one_name_stay_apart_and_encrypted(site: Site, way: str) -> None:
     markers = {ENCRYPTED: b"mark0001x", "plain": b"mark0002x"}

@@ -19,7 +19,6 @@ def takes(route: str, header: str) -> bool:
 
 
 @pytest.mark.parametrize("route", [route for route in WRITES if takes(route, "If-None-Match")])
-@pytest.mark.matrix(2)
 async def test_creating_never_overwrites(site: Site, route: str) -> None:
     is_limit = "/limits/" in route or "/tasks/" in route  # A pause alone creates nothing.
     request = await prepared(route, site.admin, {"concurrency": 1} if is_limit else None)
@@ -28,13 +27,11 @@ async def test_creating_never_overwrites(site: Site, route: str) -> None:
 
 
 @pytest.mark.parametrize("route", [route for route in WRITES if takes(route, "If-Match")])
-@pytest.mark.matrix(2)
 async def test_a_write_for_another_version_is_refused(site: Site, route: str) -> None:
     request = await prepared(route, site.admin)
     assert (await request.send(site.admin, If_Match='"4711"')).status == 412
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("header", ["If-Match", "If-None-Match"])
 async def test_a_route_refuses_a_precondition_that_it_cannot_check(site: Site, header: str) -> None:
     for route in WRITES:

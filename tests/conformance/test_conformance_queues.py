@@ -82,8 +82,6 @@ async def queue_faults(site: Site, limited: Caller, owner: Caller, only: str = "
     return faults
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tenant", "role"), [("", "worker"), ("", "operator"), ("red", "worker"), ("red", "operator")]
 )
@@ -151,7 +149,6 @@ async def test_a_version_from_a_limited_key_removes_nothing_from_other_queues(
     assert [site.sections().get(each) for each in tables] != before
 
 
-@pytest.mark.slow
 async def test_a_worker_of_no_tenant_calls_no_other_queue_of_a_tenant(site: Site) -> None:
     """The worker's functions act as the tenant, and name queues without the tenant's prefix."""
     await site.tenant("red")
@@ -162,7 +159,6 @@ async def test_a_worker_of_no_tenant_calls_no_other_queue_of_a_tenant(site: Site
     )
 
 
-@pytest.mark.slow
 async def test_a_planted_route_that_does_not_ask_for_the_queue_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -100,7 +100,6 @@ def test_exemptions_are_of_routes_that_exist() -> None:
     assert set(EXEMPT) <= set(routes("POST"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("route", POSTS)
 @pytest.mark.usefixtures("every_way")
 async def test_a_repeated_request_has_its_effect_once(site: Site, route: str) -> None:

@@ -121,7 +121,6 @@ async def disk_faults(site: Site, tenant: str, only: str = "") -> dict[str, list
 
 
 @pytest.mark.real
-@pytest.mark.slow
 @pytest.mark.usefixtures("every_way")
 async def test_no_text_of_an_encrypted_tenant_is_readable_on_disk(site: Site) -> None:
     faults = await disk_faults(site, ENCRYPTED)
@@ -177,8 +176,6 @@ async def viewer_faults(site: Site, tenant: str, only: str = "") -> dict[str, li
     return {place: sorted(paths) for place, paths in sorted(faults.items())}
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("tenant", nightly.first(1, ["plaintenant", ENCRYPTED]))
 @pytest.mark.usefixtures("every_way")
 async def test_a_key_that_may_not_read_payloads_sees_no_text(site: Site, tenant: str) -> None:
@@ -186,8 +183,6 @@ async def test_a_key_that_may_not_read_payloads_sees_no_text(site: Site, tenant:
     assert not faults, "\n".join(f"{place} is in {paths}" for place, paths in faults.items())
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_a_planted_answer_that_is_not_redacted_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

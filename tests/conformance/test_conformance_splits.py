@@ -72,13 +72,11 @@ async def split_faults(site: Site) -> list[str]:
 
 
 @pytest.mark.counts_work
-@pytest.mark.slow
 @pytest.mark.usefixtures("every_way")
 async def test_every_resource_is_in_exactly_one_cell_after_a_split(site: Site) -> None:
     require_none(await split_faults(site))
 
 
-@pytest.mark.extended
 async def test_a_planted_table_that_is_not_divided_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -271,8 +271,6 @@ async def share_faults(
     return faults
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("section", "filling"), fillings(), ids=[f"{name}: {each.route}" for name, each in fillings()]
 )
@@ -392,8 +390,6 @@ def _is_list(path: str) -> bool:
     return "items" in schema.get("properties", ())
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("tenant", ["plaintenant", ENCRYPTED])
 @pytest.mark.usefixtures("every_way")
 async def test_a_deleted_tenant_leaves_nothing_that_undo_brings_back(
@@ -402,7 +398,6 @@ async def test_a_deleted_tenant_leaves_nothing_that_undo_brings_back(
     require_none(await deletion_faults(site, tenant))
 
 
-@pytest.mark.slow
 async def test_a_schedule_without_a_tenant_keeps_the_tenant_of_its_queue(site: Site) -> None:
     await site.tenant("red")
     schedule = {"name": "t", "queue": "red.mail", "schedule": "0 0 29 2 *"}
@@ -411,8 +406,6 @@ async def test_a_schedule_without_a_tenant_keeps_the_tenant_of_its_queue(site: S
     assert "1 schedules (report)" in refused.json["detail"]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_a_planted_resource_that_outlives_its_tenant_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -215,7 +215,6 @@ async def test_a_crash_of_everything_keeps_every_acknowledged_entry(tmp_path: Pa
         await cluster.stop()
 
 
-@pytest.mark.slow
 async def test_large_entries_reach_everybody(tmp_path: Path) -> None:
     async with running(tmp_path, 3, entry_bytes_max=4 << 20) as cluster:
         big = [bytes([number]) * (3 << 20) for number in range(4)]
@@ -273,7 +272,6 @@ async def test_a_failed_transfer_leaves_the_leader_working(tmp_path: Path) -> No
         assert (await leader.propose(b"x"))[0] is ProposalOutcome.APPLIED
 
 
-@pytest.mark.slow
 async def test_a_returning_node_does_not_depose_the_leader(tmp_path: Path) -> None:
     """C2: pre-vote and stickiness keep the term where it is."""
     async with running(tmp_path, 3) as cluster:
@@ -357,7 +355,6 @@ async def test_stop_is_idempotent_and_needs_no_start(tmp_path: Path) -> None:
     assert node.role is Role.FOLLOWER
 
 
-@pytest.mark.slow
 async def test_nothing_is_ever_pickled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*arguments: object, **named: object) -> None:
         raise AssertionError("pickle was used")

@@ -141,7 +141,6 @@ def test_b1_a_restart_syncs_the_entries_that_it_recovers(guarded: bool) -> None:
 # B2 ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_b2_compaction_can_be_killed_between_any_two_steps() -> None:
     """Compaction deletes whole files, oldest first, so the remaining log never has a gap."""
     step = 0

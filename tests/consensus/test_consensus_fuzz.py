@@ -109,7 +109,6 @@ def decode_all(data: bytes, cuts: list[int]) -> list[tuple[RaftMessage, bytes]]:
 # The decoder --------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @quick
 @given(st.binary(max_size=300), st.lists(st.integers(0, 300), max_size=5))
 def test_arbitrary_bytes_are_a_frame_error_or_nothing(data: bytes, cuts: list[int]) -> None:
@@ -119,7 +118,6 @@ def test_arbitrary_bytes_are_a_frame_error_or_nothing(data: bytes, cuts: list[in
         assert error.reason in REASONS
 
 
-@pytest.mark.slow
 @quick
 @given(messages, st.binary(max_size=60), st.lists(st.integers(0, 500), max_size=6))
 def test_every_message_survives_the_wire_at_every_cut(
@@ -129,7 +127,6 @@ def test_every_message_survives_the_wire_at_every_cut(
     assert decode_all(data + data, cuts) == [(message, blob)] * 2
 
 
-@pytest.mark.slow
 @quick
 @given(messages, st.binary(max_size=40), st.data())
 def test_a_damaged_frame_is_never_a_message(message: RaftMessage, blob: bytes, data: Any) -> None:
@@ -154,8 +151,6 @@ anything = st.recursive(
 )
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @quick
 @given(
     st.one_of(
@@ -205,7 +200,6 @@ def test_an_oversized_length_is_refused_before_memory_is_allocated() -> None:
         tracemalloc.stop()
 
 
-@pytest.mark.slow
 @quick
 @given(st.binary(max_size=200), st.integers(-3, 2**63), numbers)
 @example(b"", -1, 5)
@@ -223,7 +217,6 @@ def test_any_blob_is_exactly_its_entries_or_refused(blob: bytes, count: int, fir
 # The handshake ------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @quick
 @given(st.lists(st.binary(max_size=80), max_size=8), st.booleans())
 def test_arbitrary_bytes_never_complete_a_handshake(pieces: list[bytes], is_dialer: bool) -> None:
@@ -237,7 +230,6 @@ def test_arbitrary_bytes_never_complete_a_handshake(pieces: list[bytes], is_dial
     assert handshake.rest is None
 
 
-@pytest.mark.slow
 @quick
 @given(st.binary(max_size=150), st.integers(0, GREETING_BYTES + PROOF_BYTES), st.integers(1, 255))
 def test_a_changed_byte_ends_the_handshake(tail: bytes, position: int, flip: int) -> None:
@@ -301,8 +293,6 @@ def check(world: World, committed: list[Any]) -> None:
         assert any(mark in reason for mark in MAY_STOP), reason
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @settings(
     max_examples=200,
     deadline=None,

@@ -60,7 +60,6 @@ def test_e1_a_burst_shares_one_message_per_follower(make: MakeWorld) -> None:
     assert [m.count for m in appends_in(world.sent_to("b:1")) if m.count] == [1, 299]
 
 
-@pytest.mark.slow
 def test_e1_any_number_of_proposals_may_wait_for_the_next_turn(make: MakeWorld) -> None:
     """PySyncObj raises BlockingIOError after 65,536 proposals, but queues the last one (d10)."""
     world = make(uncommitted_entries_max=100_000)
@@ -127,8 +126,6 @@ def test_e3_a_batch_is_encoded_once_for_all_followers(
     assert blobs[0].size == 1000 + 1 + ENTRY_HEAD.size  # the payload as it is
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("round_trip", [1, 4, 10])
 @pytest.mark.parametrize("guarded", [True, False])
 def test_e3_each_entry_is_sent_once_whatever_the_round_trip(

@@ -55,7 +55,6 @@ def test_a_stalled_disk_is_reported(make: MakeWorld) -> None:
     assert health.disk_silent_ms > health.disk_stall_ms == world.core.config.disk_stall_ms
 
 
-@pytest.mark.slow
 async def test_an_incoming_snapshot_is_reported(tmp_path: Path) -> None:
     async with running(tmp_path, 3, **SMALL) as cluster:
         await cluster.commit(*entries(0, 5))

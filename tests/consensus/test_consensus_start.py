@@ -34,7 +34,6 @@ async def test_a_port_in_use_is_named_and_nothing_is_created(tmp_path: Path) -> 
         assert not (tmp_path / "fresh").exists()
 
 
-@pytest.mark.slow
 def test_a_folder_is_free_at_once_even_if_a_child_still_has_the_descriptor(tmp_path: Path) -> None:
     folder = DataFolder(OS_FILES, tmp_path, "n:1")
     folder.open()
@@ -53,7 +52,6 @@ def is_lock(descriptor: int, folder: Path) -> bool:
         return False
 
 
-@pytest.mark.slow
 async def test_a_folder_in_use_or_of_somebody_else_is_refused(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as cluster:
         await cluster.commit(b"one")

@@ -60,7 +60,6 @@ def proposing(world: World, *entries: bytes) -> list[tuple[ProposalOutcome, obje
 # The switch itself ------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_no_setting_can_disable_a_guard() -> None:
     """Only tests and simulations, which build their own ConsensusConfig, can disable a guard."""
     assert not [name for name in Settings.__struct_fields__ if "guard" in name]
@@ -73,7 +72,6 @@ def test_no_setting_can_disable_a_guard() -> None:
     assert users == {("cluster", "consensus")}
 
 
-@pytest.mark.slow
 def test_every_guard_is_checked_somewhere() -> None:
     """If no code checked a guard's name, switching the guard off would have no effect."""
     asked = set()

@@ -109,7 +109,6 @@ def test_figure_8_an_entry_of_an_old_term_is_not_committed_by_counting(
         assert "committed entry 3" in net["a"].fatal[0]
 
 
-@pytest.mark.slow
 def test_figure_8_an_entry_of_the_own_term_commits_all_before_it(make: MakeNet) -> None:
     """Figure 8 (e): once a majority has an entry of term 4, node e cannot be elected."""
     net = make(
@@ -202,7 +201,6 @@ def test_pysyncobj_167_the_match_index_never_goes_back(make: MakeNet) -> None:
     assert seen[-1] == 5
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("seed", range(6))
 def test_what_a_leader_counts_is_on_the_followers_disk(make: MakeNet, seed: int) -> None:
     """With random delivery, resets and slow disks, match indexes are correct and never fall."""

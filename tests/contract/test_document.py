@@ -175,7 +175,6 @@ async def _nobody(self: Resolver, host: str) -> list[str]:
     raise OSError(f"{host} is made up")
 
 
-@pytest.mark.extended
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("also_invalid", [False, pytest.param(True, marks=pytest.mark.nightly)])
 async def test_the_node_conforms_to_its_openapi_document(

@@ -154,7 +154,6 @@ async def test_an_incomplete_fan_out_is_not_marked_as_completed(site: Site) -> N
     assert await site.http(f"POST /v1/workflows/{run}/mark", body) != REFUSED
 
 
-@pytest.mark.slow
 async def test_a_pipelines_dates_include_the_missing_ones(site: Site) -> None:
     await site.http("PUT /v1/schedules/load", PIPELINE)
     await asyncio.sleep(70)

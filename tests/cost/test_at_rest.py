@@ -67,8 +67,6 @@ def program(folder: Path, module: str) -> tuple[Path, Path]:
     return script, told
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_a_cluster_at_rest_loads_nothing_that_it_does_not_use(tmp_path: Path) -> None:
     node, loaded_by_node = program(tmp_path, "cluster.main")
     worker, loaded_by_worker = program(tmp_path, "quorate")
@@ -134,8 +132,6 @@ def test_the_watchdog_of_a_worker_loads_next_to_nothing() -> None:
     assert loaded & {"asyncio", "contextlib", "http", "quorate", "ssl", "typing"} == set()
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_what_a_node_loads_late_needs_no_package_that_could_be_missing() -> None:
     """Otherwise a missing package would fail some later request instead of the start."""
     at_start, later = (
@@ -161,6 +157,5 @@ restored(raft.state)
 """
 
 
-@pytest.mark.slow
 def test_a_node_with_a_named_application_loads_its_code_before_it_leads() -> None:
     assert "cluster.services.applications.deploying" in loaded_by(FOLLOWER)

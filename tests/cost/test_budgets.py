@@ -126,7 +126,6 @@ def _blocks() -> int:
     return sys.getallocatedblocks()
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @in_own_process  # The threads and the garbage of other tests would count.
 def test_a_job_holds_no_more_memory_than_its_budget() -> None:

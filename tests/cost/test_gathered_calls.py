@@ -9,8 +9,6 @@ from steps import Steps
 from quorate import Context, Scheduler, Task
 from quorate.testing import simulated
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
-
 FEW, MANY = 30, 300
 GROWTH_MAX = 1.1
 

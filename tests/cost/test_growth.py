@@ -19,9 +19,6 @@ from cluster.machine.stored.queues.commands import SetControl
 from tests.insight.forecast.forecast_rig import NOW_MS, PAST, jobs, state_of, tell
 from tests.stopped_clock import stopped_clock
 
-pytestmark = pytest.mark.slow
-
-
 MOST = 1.5
 ROUNDS = 3
 
@@ -39,7 +36,6 @@ def counted(costs: growth.Costs, what: str, count: int) -> Iterator[None]:
     found.append(steps.total / count)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("subject", "size"),
     [(growth.keys, 3_000), (growth.schedules, 200), (growth.workers, 60)],
@@ -57,7 +53,6 @@ def test_ten_times_as_many_cost_an_operation_no_more(
     assert max(ratios.values()) <= MOST, ratios
 
 
-@pytest.mark.extended
 def test_a_few_jobs_with_keys_or_locks_do_not_make_a_forecast_visit_all_jobs() -> None:
     def steps_among(count: int) -> int:
         state = state_of(SetControl("queue", "shut", paused=True), jobs("shut", count))

@@ -42,7 +42,6 @@ async def measure(folder: Path, frames: FrameCounter, told: Counter[str]) -> dic
     return cheapest(counted)
 
 
-@pytest.mark.extended
 def test_a_lone_job_takes_no_more_turns_than_its_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

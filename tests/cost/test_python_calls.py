@@ -8,7 +8,6 @@ RISE_MAX = 1.03
 
 
 @pytest.mark.real
-@pytest.mark.slow
 def test_no_role_makes_more_python_calls_than_recorded() -> None:
     counted, recorded = count_calls(), recorded_calls()
     assert counted.keys() == recorded.keys()

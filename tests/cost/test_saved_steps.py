@@ -34,9 +34,7 @@ async def measure(folder: Path, frames: FrameCounter) -> dict[str, float]:
     return cheapest(counted)
 
 
-@pytest.mark.extended
 @pytest.mark.real
-@pytest.mark.slow
 def test_functions_side_by_side_share_what_their_steps_cost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -129,7 +129,6 @@ async def test_a_real_job_makes_the_calls_of_every_chain() -> None:
     assert missing == set()
 
 
-@pytest.mark.slow
 def test_links_lead_to_the_files_of_their_functions() -> None:
     links = LINK.findall(PAGE.read_text(encoding="utf-8"))
     assert len(links) > 30

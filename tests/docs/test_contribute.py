@@ -51,7 +51,6 @@ sys.exit(asyncio.run(use(Path(sys.argv[1]))))
 """
 
 
-@pytest.mark.extended
 @pytest.mark.real
 def test_six_modules_and_five_lines_make_a_resource_type(tmp_path: Path) -> None:
     copy = tmp_path / "copy"

@@ -86,7 +86,6 @@ async def test_a_release_is_planned_deployed_and_rolled_back(
     await new.app.close()
 
 
-@pytest.mark.slow
 async def test_a_canary_gets_a_share_or_the_jobs_that_name_its_release(site: Site) -> None:
     old, same_tasks, more_tasks = site.app(), site.app(), site.app()
     ship = site.task(old, "ship", "old")
@@ -112,7 +111,6 @@ async def test_a_canary_gets_a_share_or_the_jobs_that_name_its_release(site: Sit
     assert await workers_of_four_jobs(release="v3") == {"canary"}
 
 
-@pytest.mark.slow
 async def test_a_newer_worker_finishes_its_jobs_after_a_rollback(site: Site) -> None:
     old, new = site.app(), site.app()
 

@@ -31,8 +31,6 @@ from quorate.testing.simulation.worker import SimulatedWorker
 from quorate.worker.worker_labels import resource_labels
 from tests.docs.page_examples import AWAIT, ROOT, examples
 
-pytestmark = pytest.mark.slow
-
 GUIDES = ROOT / "docs" / "use"
 DJANGO_SETTINGS = """
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "quorate.django", "orders"]

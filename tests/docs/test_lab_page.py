@@ -26,7 +26,6 @@ def test_the_page_has_five_exercises_and_make_starts_the_script() -> None:
 
 
 @pytest.mark.real
-@pytest.mark.extended
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(
     not (shutil.which("curl") and shutil.which("jq")), reason="the lab needs curl and jq"

@@ -50,12 +50,10 @@ def faults(*pages: Path) -> list[str]:
     return done.stdout.splitlines()
 
 
-@pytest.mark.slow
 def test_the_examples_of_the_manual_run() -> None:
     assert faults() == []
 
 
-@pytest.mark.extended
 def test_wrong_examples_are_reported(tmp_path: Path) -> None:
     texts = [CORRECT, *(f"```python\n{code}\n```\n" for code in MISTAKES)]
     pages = [tmp_path / f"{number}.md" for number in range(len(texts))]

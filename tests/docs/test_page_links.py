@@ -30,7 +30,6 @@ def dead_links(page: Path) -> list[str]:
     return dead
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_every_link_leads_somewhere(page: Path) -> None:
     assert dead_links(page) == []

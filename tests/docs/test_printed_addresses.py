@@ -56,18 +56,15 @@ def exists(page: str, section: str) -> bool:
     return not section or anchor(section) in anchors(ROOT / page)
 
 
-@pytest.mark.slow
 @pytest.mark.real
 def test_the_addresses_of_the_last_release_lead_somewhere(tmp_path: Path) -> None:
     assert dead_addresses(unpack(RELEASES[LAST_RELEASE], tmp_path, *SHIPPED)) == set()
 
 
-@pytest.mark.slow
 def test_the_addresses_of_this_checkout_lead_somewhere() -> None:
     assert dead_addresses(ROOT) == set()
 
 
-@pytest.mark.slow
 def test_the_command_line_opens_every_address(capsys: pytest.CaptureFixture[str]) -> None:
     runbooks = {(RUNBOOKS, kind.runbook) for kind in KINDS.values()}
     for page, section in {*addresses(ROOT), *runbooks}:
@@ -76,7 +73,6 @@ def test_the_command_line_opens_every_address(capsys: pytest.CaptureFixture[str]
         assert section in ("", anchor(heading))
 
 
-@pytest.mark.slow
 def test_messages_name_the_command_that_opens_their_page() -> None:
     """A user who has installed the wheel has no folder `docs`."""
     paths = [path for folder in ("cluster", "quorate") for path in (ROOT / folder).rglob("*.py")]

@@ -11,7 +11,7 @@ import pytest
 
 from tests.docs.tutorial_reader import follow_text
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
@@ -32,7 +32,6 @@ def test_three_nodes_run_a_job_from_curl(tmp_path: Path) -> None:
     assert {folder.name for folder in (tmp_path / "data").iterdir()} == {"1", "2", "3"}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "line", first_example("The chaos scripts").splitlines(), ids=lambda line: line.split()[1]
 )

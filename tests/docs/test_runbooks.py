@@ -117,8 +117,6 @@ def test_every_runbook_is_linked_from_the_table_of_symptoms() -> None:
     assert [name for name in names if f"(#{name.lower().replace(' ', '-')})" not in table] == []
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(5)
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_the_commands_of_a_page_parse(page: Path) -> None:
     parser = build_parser()
@@ -132,7 +130,6 @@ def test_the_commands_of_a_page_parse(page: Path) -> None:
             pytest.fail(f"{page.name}: {line}")
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_a_node_accepts_the_settings_of_a_page(page: Path) -> None:
     assert refused_flags(page.read_text(encoding="utf-8")) == []
@@ -149,8 +146,6 @@ def test_settings_that_a_node_refuses_are_found() -> None:
     assert "needs --cluster-secret" in refused
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_quoted_log_messages_exist_in_the_source() -> None:
     said = [QUOTED.findall(row) for row in SAID.findall(RUNBOOKS.read_text(encoding="utf-8"))]
     assert len(said) > 4

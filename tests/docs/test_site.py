@@ -30,8 +30,6 @@ def test_the_package_and_the_project_have_the_same_version() -> None:
     assert quorate.__version__ == project["version"]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_every_list_item_is_rendered_in_its_kind_of_list(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python-Markdown has other rules for lists than GitHub, and can merge numbered steps."""
     pytest.importorskip("material", reason="install the dependency group `docs`")
@@ -62,8 +60,6 @@ def test_every_list_item_is_rendered_in_its_kind_of_list(monkeypatch: pytest.Mon
     assert wrong == []
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("colours", first(1, ["false", "true"]))

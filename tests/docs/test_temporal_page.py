@@ -101,8 +101,6 @@ async def check_timers(page: Any) -> None:
     assert await timely.result() == "in time"
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_every_example_does_what_the_page_says(
     releases: tuple[Any, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 ROOT = Path(__file__).parents[2]
 PYRIGHT = Path(__file__).parent / "pyright/node_modules/.bin/pyright"
@@ -67,7 +67,6 @@ def output_of(project: Path, *command: str | Path) -> str:
     ).stdout
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(
     not (shutil.which("node") and PYRIGHT.exists()),
     reason="needs Node, and npm ci in tests/docs/pyright",
@@ -84,7 +83,6 @@ def test_pyright_flags_exactly_the_mistakes(project: Path) -> None:
     assert flagged == wrong_lines(project)
 
 
-@pytest.mark.extended
 def test_mypy_flags_exactly_the_mistakes(project: Path) -> None:
     report = output_of(project, sys.executable, "-m", "mypy", "--strict", ".")
     flagged = {(name, int(line)) for name, line in re.findall(r"(?m)^(\S+):(\d+): error", report)}

@@ -16,7 +16,6 @@ pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(120
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.slow
 async def test_the_worker_loss_drill_passes_and_cleans_up(tmp_path: Path) -> None:
     async with local_node(worker_reconnect_grace_seconds=0.2) as url, Client(url) as client:
         others = [await client.submit("nobody", n) for n in range(20)]
@@ -45,7 +44,6 @@ async def come_and_go(client: Client) -> None:
         await asyncio.sleep(0.03)
 
 
-@pytest.mark.slow
 async def test_a_backup_of_a_busy_cluster_passes() -> None:
     async with local_node() as url, Client(url) as client:
         load = asyncio.create_task(come_and_go(client))
@@ -57,7 +55,6 @@ async def test_a_backup_of_a_busy_cluster_passes() -> None:
             await asyncio.gather(load, return_exceptions=True)
 
 
-@pytest.mark.slow
 async def test_a_drill_beside_a_named_application_does_not_warn_of_its_own_jobs() -> None:
     async with local_node() as url:
         app = Scheduler(url, name="shop")

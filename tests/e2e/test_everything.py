@@ -125,7 +125,6 @@ def check_what_is_left(data: Path, ids: set[str]) -> None:
 
 
 @pytest.mark.counts_work
-@pytest.mark.slow
 async def test_every_node_has_all_jobs_and_no_plaintext_is_on_disk(tmp_path: Path) -> None:
     places, data = loopback_places(4), tmp_path / "data"
     data.mkdir()

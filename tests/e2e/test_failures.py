@@ -101,7 +101,6 @@ async def test_a_late_answer_of_a_lost_worker_is_refused(
 
 
 @pytest.mark.counts_work
-@pytest.mark.slow
 async def test_all_nodes_killed_at_once_in_the_middle_of_20000_submissions(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:

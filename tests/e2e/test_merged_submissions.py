@@ -9,7 +9,7 @@ import pytest
 from chaos.live.processes import LocalCluster
 from quorate import Client
 
-pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 CLIENTS = 24
 

@@ -32,7 +32,6 @@ def postgres() -> Iterator[PostgreSQL]:
         yield server
 
 
-@pytest.mark.slow
 async def test_a_restart_of_the_database_costs_no_job_and_leaks_no_connection(
     postgres: PostgreSQL, tmp_path: Path
 ) -> None:

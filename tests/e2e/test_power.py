@@ -34,7 +34,6 @@ async def test_nothing_acknowledged_is_lost_in_a_power_loss(tmp_path: Path, scru
     assert report.figures["jobs held against"] > 0
 
 
-@pytest.mark.extended
 async def test_a_node_that_does_not_sync_is_detected(tmp_path: Path) -> None:
     report = Report(SEED)
     async with recording(tmp_path) as (fork_server, log):

@@ -18,7 +18,6 @@ pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180
 TURNS = 6  # The results of two functions are more than a node keeps in memory.
 
 
-@pytest.mark.slow
 async def test_saved_results_outlive_a_loss_of_power(tmp_path: Path) -> None:
     try:
         recorder()

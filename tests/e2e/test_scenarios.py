@@ -54,7 +54,6 @@ async def test_versions_are_linearizable_while_the_cluster_falls_apart(tmp_path:
     assert verdict.figures["registers judged"]
 
 
-@pytest.mark.slow
 async def test_a_node_with_a_corrupt_journal_is_replaced_under_load(tmp_path: Path) -> None:
     scenario = Scenario(
         about="A bit flips in a journal.",

@@ -25,8 +25,6 @@ FUNCTIONS = int(os.environ.get("LEDGER_FUNCTIONS", "20"))  # Each comes with ten
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.slow,
-    pytest.mark.extended,
     pytest.mark.skipif(shutil.which("node") is None, reason="needs Node"),
 ]
 

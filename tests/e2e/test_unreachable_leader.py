@@ -10,7 +10,7 @@ from quorate import Client
 from tests.e2e.conftest import SHORT_TTL, TASKS
 from tests.e2e.tcp_proxy import FailingProxy
 
-pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 JOBS = 8
 

@@ -74,7 +74,6 @@ async def until_level(cluster: LocalCluster, level: int) -> None:
     await cluster.until(is_reached, f"level {level} on all nodes", READY_S)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "cap"),
     [("0.7.0", []), pytest.param("0.8.0", ["--feature-level-max=17"], marks=pytest.mark.nightly)],
@@ -221,7 +220,6 @@ class Site:
         assert await command.wait() == 0, command.log_text()
 
 
-@pytest.mark.slow
 async def test_three_nodes_and_their_workers_follow_the_upgrade_page_under_load(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -115,7 +115,6 @@ def path_of(line: dict[str, Any]) -> str:
     return re.sub(r"{(\w+)}", lambda found: line["object"].get(found[1], PRIVATE), line["route"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fast_paths", [True, False])
 @pytest.mark.parametrize("target", ["leader", "follower"])
 async def test_the_log_equals_that_of_nginx(
@@ -240,7 +239,6 @@ async def download(node: Node, key: str, method: str, path: str) -> None:
         assert await (response.content.readany() if "entries" in path else response.read())
 
 
-@pytest.mark.slow
 async def test_downloads_are_audited_and_still_served_without_a_majority(
     site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

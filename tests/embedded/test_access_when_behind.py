@@ -92,7 +92,6 @@ async def restart_without_commit_index(site: Site, node: Node, **settings: Any) 
     return restarted
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("inline_bytes", [1 << 20, 0])
 async def test_a_restarted_standby_uses_the_keys_in_the_unapplied_part_of_its_log(
     site: Site, monkeypatch: pytest.MonkeyPatch, inline_bytes: int
@@ -157,7 +156,6 @@ async def test_a_restarted_standby_of_a_cluster_without_keys_needs_none(site: Si
         assert await status(standby, route) == 200
 
 
-@pytest.mark.slow
 async def test_a_member_that_missed_the_keys_learns_of_them_from_another(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -187,7 +185,6 @@ async def test_a_member_that_missed_the_keys_learns_of_them_from_another(
         assert (await client.fail_over("us"))["failover"]["generation"] == 1
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("has_keys", [False, True])
 async def test_a_node_that_receives_no_entries_asks_the_leader(
     site: Site, monkeypatch: pytest.MonkeyPatch, has_keys: bool
@@ -243,7 +240,6 @@ async def start_empty(site: Site, peer: str, **more: Any) -> Node:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("join", [False, True])
 async def test_a_node_with_an_empty_log_serves_diagnostics_and_stale_reads(
     site: Site, absent_peer: str, join: bool
@@ -279,7 +275,6 @@ async def test_a_node_that_kept_only_its_history_serves_no_jobs(
     assert await status(node, STALE_READ) == 503
 
 
-@pytest.mark.slow
 async def test_the_key_from_the_file_opens_the_diagnostics_of_an_empty_node(
     site: Site, absent_peer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -297,7 +292,6 @@ async def test_the_key_from_the_file_opens_the_diagnostics_of_an_empty_node(
     assert "consistency=stale" not in str(refused.value)
 
 
-@pytest.mark.slow
 async def test_the_key_from_the_file_is_ignored_once_the_log_has_other_keys(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

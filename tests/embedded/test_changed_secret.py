@@ -37,7 +37,6 @@ def is_linked(node: Node) -> bool:
     return all(peer.connected for peer in node.raft.consensus.peers())
 
 
-@pytest.mark.slow
 async def test_nodes_accept_each_other_after_every_restart(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -64,7 +63,6 @@ async def test_nodes_accept_each_other_after_every_restart(
     assert not any(peer.connected for peer in outdated.raft.consensus.peers())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("rounds", "secret"), [(2, OLD), (3, NEW)])
 @pytest.mark.parametrize("is_emptied", [False, True])
 async def test_an_old_primary_that_missed_the_change_is_fenced(
@@ -83,7 +81,6 @@ async def test_an_old_primary_that_missed_the_change_is_fenced(
         await start_and_be_fenced(site, Mock(settings=settings))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_from_earlier_release", [False, True])
 async def test_a_second_cluster_is_still_noticed(site: Site, is_from_earlier_release: bool) -> None:
     first = await site.start("eu", cluster_secret=NEW)

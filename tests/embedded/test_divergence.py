@@ -104,7 +104,6 @@ def note_leadership(node: Node) -> list[bool]:
     return changes
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("role", ["follower", "leader"])
 @pytest.mark.parametrize("error", [ImportError("x"), OSError(24, "x"), MemoryError()], ids=repr)
 async def test_a_local_error_stops_the_node_and_a_restart_repairs_it(
@@ -151,7 +150,6 @@ async def test_a_diverged_node_returns_a_leadership_that_it_is_given(trio: Trio)
     assert changes == []
 
 
-@pytest.mark.slow
 async def test_the_cluster_survives_if_only_the_diverged_node_has_the_latest_entries(
     trio: Trio,
 ) -> None:
@@ -168,7 +166,6 @@ async def test_the_cluster_survives_if_only_the_diverged_node_has_the_latest_ent
     assert changes == []
 
 
-@pytest.mark.slow
 async def test_a_diverged_node_gives_its_snapshot_to_nobody(trio: Trio) -> None:
     node, lagging = trio.followers
     leader = trio.leader
@@ -195,7 +192,6 @@ async def test_no_node_steps_back_if_no_majority_agrees(trio: Trio) -> None:
     assert [failing_checks(node.parts) for node in trio.nodes] == ["", "", ""]
 
 
-@pytest.mark.slow
 async def test_the_problems_name_only_the_diverged_follower(trio: Trio) -> None:
     node = trio.followers[0]
     await trio.diverge(node)

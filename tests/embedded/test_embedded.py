@@ -104,7 +104,6 @@ async def test_a_second_host_takes_over_the_node_when_the_first_ends(tmp_path: P
         assert second.node is not None
 
 
-@pytest.mark.slow
 async def test_a_host_learns_why_its_node_ended(tmp_path: Path) -> None:
     app = application()
     async with embedded(app, data=tmp_path / "jobs", worker=False) as running:

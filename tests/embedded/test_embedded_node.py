@@ -22,7 +22,6 @@ def settings_in(folder: Path, **others: object) -> Settings:
     return Settings(**{"http": http, "listen": raft, "data": folder, "fsync": False, **others})
 
 
-@pytest.mark.slow
 async def test_a_node_whose_folder_was_deleted_stops_and_says_why(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -146,7 +145,6 @@ def run_program(folder: Path, source: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize("first", ["", "import cluster\n"])
 def test_a_program_may_have_a_module_named_cluster(tmp_path: Path, first: str) -> None:

@@ -10,11 +10,11 @@ from region_site import Site, until
 from cluster.consensus.members.member_list import MemberList
 from cluster.consensus.read_only_views import applied_members
 from cluster.consensus.regions.switchover_decisions import RegionPlacement
+from tests.nightly import first
 
 pytestmark = pytest.mark.usefixtures("forked")
 
 
-@pytest.mark.slow
 async def test_the_silence_of_an_idle_primary_counts_from_its_last_heartbeat(site: Site) -> None:
     primary, standby = await site.start("eu"), await site.start("us")
     last_contact_ms = standby.parts.region_watch.last_contact_ms
@@ -31,13 +31,7 @@ async def test_the_silence_of_an_idle_primary_counts_from_its_last_heartbeat(sit
     assert preview["silent_seconds"] == 30
 
 
-@pytest.mark.parametrize(
-    "votes",
-    [
-        pytest.param(each, marks=pytest.mark.slow if each == "eeuu" else pytest.mark.nightly)
-        for each in ("eeeu", "eeu", "eeuu", "euu")
-    ],
-)
+@pytest.mark.parametrize("votes", first(1, ["eeuu", "eeeu", "eeu", "euu"]))
 async def test_the_old_region_gets_back_from_a_switchover_whose_target_is_lost(
     site: Site, votes: str
 ) -> None:

@@ -94,8 +94,6 @@ async def test_a_follower_is_not_ready_before_the_cluster_has_its_level(founders
     assert all("epoch_open" in failing_checks(node.parts) for node in nodes)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"release": EarlierNode}, {"feature_level_max": EARLIER}])
 async def test_a_founder_limits_the_level_even_while_it_is_away(
     founders: Founders, limit: dict[str, Any]
@@ -106,8 +104,6 @@ async def test_a_founder_limits_the_level_even_while_it_is_away(
     assert await founders.level() == EARLIER
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "reason"),
     [
@@ -127,7 +123,6 @@ async def test_a_late_founder_with_a_lower_level_stops_until_it_is_corrected(
     await until(lambda: int(job.id) in late.raft.state.tables.jobs)
 
 
-@pytest.mark.slow
 async def test_a_cap_below_the_level_does_not_stop_an_established_member(
     founders: Founders,
 ) -> None:

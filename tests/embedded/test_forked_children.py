@@ -13,7 +13,7 @@ from chaos.live.processes import Child, free_ports
 from quorate import Scheduler, embedded
 from quorate.node import Settings
 
-pytestmark = [pytest.mark.real, pytest.mark.slow]
+pytestmark = pytest.mark.real
 
 SERVICE = """
 import asyncio, multiprocessing, os, signal, socket, sys
@@ -58,7 +58,7 @@ def connections_to(port: int, pid: int) -> list[str]:
 
 @pytest.mark.parametrize(
     ("loop", "is_killed"),
-    [("uvloop", True), pytest.param("asyncio", False, marks=pytest.mark.extended)],
+    [("uvloop", True), ("asyncio", False)],
 )
 async def test_a_pools_child_keeps_no_port_connection_or_lock(
     tmp_path: Path, loop: str, is_killed: bool

@@ -14,8 +14,6 @@ from quorate import Client, QuorateError, Scheduler, embedded
 from quorate.node import Node, NodeStartError, Settings
 from quorate.testing import free_port
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def machines(tmp_path: Path) -> list[dict[str, Any]]:

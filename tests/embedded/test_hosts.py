@@ -101,7 +101,6 @@ async def host(
     assert "Traceback" not in log, log
 
 
-@pytest.mark.slow
 async def test_processes_share_a_node_that_outlives_each_of_them(host: Host) -> None:
     first = await host.ask("POST", "/orders/42")
     assert first["result"].startswith("order 42 shipped")
@@ -114,7 +113,6 @@ async def test_processes_share_a_node_that_outlives_each_of_them(host: Host) -> 
     assert (await host.ask("POST", "/orders/43"))["result"].startswith("order 43 shipped")
 
 
-@pytest.mark.slow
 async def test_a_node_under_gevent_takes_snapshots_and_backups_and_survives_a_reload(
     tmp_path: Path,
 ) -> None:

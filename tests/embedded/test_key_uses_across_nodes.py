@@ -12,7 +12,7 @@ from cluster.machine.stored.access.tables import LastUses
 from quorate import Client, Scheduler, Worker
 from quorate.node import Node
 
-pytestmark = [pytest.mark.real, pytest.mark.slow]
+pytestmark = pytest.mark.real
 
 CLIENT = "127.0.0.2"  # The nodes reach each other from 127.0.0.1.
 JOB = {"name": "ship"}

@@ -15,8 +15,6 @@ from quorate.node import Node, Settings
 from quorate.testing import free_port
 from tests.e2e.tcp_proxy import FailingProxy, outside
 
-pytestmark = pytest.mark.slow
-
 
 class Proxied:
     """Nodes behind proxies, and an application whose jobs run until `gate` is set."""

@@ -59,7 +59,6 @@ async def test_a_cluster_without_regions_records_none_and_promotes_a_learner(sit
     assert first.proposer.in_flight_max == ENTRIES_IN_FLIGHT_MAX
 
 
-@pytest.mark.slow
 async def test_the_lag_of_a_standby_is_reported_and_prevents_a_switchover(site: Site) -> None:
     primary = await site.start("eu", standby_lag_warn_seconds=0.1)
     standby = await site.start("us")
@@ -87,7 +86,6 @@ async def test_the_lag_of_a_standby_is_reported_and_prevents_a_switchover(site: 
     await until(lambda: not warnings_of(primary))
 
 
-@pytest.mark.slow
 async def test_a_switchover_needs_the_keys_and_keeps_ids_and_generation(site: Site) -> None:
     files = [site.folder / name for name in ("eu.key", "us.key")]
     files[0].write_text(TENANT_KEY)
@@ -152,7 +150,6 @@ async def test_the_blocking_client_reports_a_refused_failover_or_switchover(site
             await asyncio.to_thread(client.switch_over, "mars")
 
 
-@pytest.mark.slow
 async def test_a_failover_needs_a_majority_of_the_standby(site: Site) -> None:
     primary, _, other = [await site.start(region) for region in ("eu", "us", "us")]
     await until(lambda: len({node.raft.members_epoch for node in site.nodes}) == 1)
@@ -235,7 +232,6 @@ async def test_the_old_primary_of_an_interrupted_switchover_does_not_fail_over(
     assert (await fail_over(site.client, "us"))["failover"]["generation"] == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_other_peers", [False, True])
 async def test_an_emptied_node_of_the_old_primary_is_fenced_until_it_joins(
     site: Site, has_other_peers: bool
@@ -556,7 +552,6 @@ async def test_lost_reads_the_folder_of_a_voter_whose_own_founding_failed(site: 
 
 @pytest.mark.counts_work
 @pytest.mark.real
-@pytest.mark.slow
 @pytest.mark.parametrize("order", [("us", "ap"), ("ap", "us")])
 async def test_of_two_rival_failovers_the_later_survives_and_lost_returns_the_others_jobs(
     site: Site, order: tuple[str, str]
@@ -685,7 +680,6 @@ async def test_a_standby_outwaits_the_lease_by_a_tenth_and_then_fences_the_prima
     await start_and_be_fenced(site, primary)
 
 
-@pytest.mark.slow
 async def test_the_lease_needs_a_majority_of_the_standby_and_ends_on_time(site: Site) -> None:
     primary, first, second, _ = [await site.start(each) for each in ("eu", "us", "us", "us")]
     await first.stop()

@@ -42,7 +42,6 @@ async def start_from_files(site: Site, count: int, *flags: str, **environ: str) 
     return files
 
 
-@pytest.mark.slow
 async def test_all_members_reload_and_the_audit_log_records_it(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,7 +78,6 @@ async def test_all_members_reload_and_the_audit_log_records_it(
                     await client.transport.json("POST", path)
 
 
-@pytest.mark.slow
 async def test_an_invalid_file_and_a_stopped_member_fail_the_command(site: Site) -> None:
     files = await start_from_files(site, 3)
     files[0].write_text("history_max_mb = 64")

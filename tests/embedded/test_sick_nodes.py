@@ -24,8 +24,6 @@ from cluster.vitals.budgets import MIB, DiskUse
 from quorate import Client, QuorateError
 from quorate.node import Node
 
-pytestmark = pytest.mark.slow
-
 CALM = {"heartbeat_ms": 250, "election_min_ms": 1000, "election_max_ms": 2000}
 
 
@@ -137,7 +135,6 @@ async def test_a_cut_off_follower_reports_itself_and_turns_the_proxy_away(site: 
         assert second.kind == "node_cut_off"
 
 
-@pytest.mark.extended
 async def test_a_follower_that_is_always_a_little_behind_is_healthy(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,7 +150,6 @@ async def test_a_follower_that_is_always_a_little_behind_is_healthy(
     assert await problems(site) == [("warning", "node_warning", node.raft.node_id)]
 
 
-@pytest.mark.extended
 async def test_a_restarted_node_has_time_to_catch_up(site: Site) -> None:
     _, _, stopped = await three(site)
     await stopped.stop()
@@ -164,7 +160,6 @@ async def test_a_restarted_node_has_time_to_catch_up(site: Site) -> None:
 
 
 @pytest.mark.parametrize("free_mb", [0, 10])
-@pytest.mark.extended
 async def test_a_full_cluster_keeps_its_leader_and_stays_ready(site: Site, free_mb: int) -> None:
     leader, *followers = await three(site)
     term = leader.raft.consensus.term
@@ -329,7 +324,6 @@ async def test_each_problem_of_a_node_can_be_its_own_incident(site: Site) -> Non
     assert later.over_ms and not first.over_ms
 
 
-@pytest.mark.extended
 async def test_a_shared_sickness_does_not_keep_a_full_leader(site: Site) -> None:
     leader, second, third = await three(site)
     with sick(leader, "snapshots"), sick(second, "snapshots"), sick(third, "snapshots"):
@@ -339,7 +333,6 @@ async def test_a_shared_sickness_does_not_keep_a_full_leader(site: Site) -> None
             await until(lambda: not leader.raft.is_leader)
 
 
-@pytest.mark.extended
 async def test_the_preferred_region_gets_the_leader_back_only_after_a_probation(site: Site) -> None:
     preferred, *_ = await three(site, "eu", "us", "ap", preferred_region="eu")
     term = preferred.raft.consensus.term
@@ -359,7 +352,6 @@ async def test_a_stopping_leader_avoids_a_sick_successor(site: Site, position: i
         assert nodes[0].raft.leader_id == nodes[3 - position].raft.node_id
 
 
-@pytest.mark.extended
 async def test_an_alert_on_problems_outlasts_a_failover_and_ends_with_them(site: Site) -> None:
     leader, _, node = await three(site)
     await site.client.upgrade()

@@ -75,7 +75,6 @@ async def three_hosts(folder: Path) -> AsyncIterator[list[Embedded]]:
         yield hosts
 
 
-@pytest.mark.slow
 async def test_a_failed_takeover_is_reported_and_retried(tmp_path: Path) -> None:
     settings = settings_in(tmp_path)
     first = await embedded(application(), settings=settings, worker=False).__aenter__()
@@ -99,7 +98,6 @@ async def test_the_first_process_raises_if_the_node_cannot_start(tmp_path: Path)
             await embedded(application(), settings=settings_in(tmp_path)).__aenter__()
 
 
-@pytest.mark.slow
 async def test_a_failed_node_restarts_with_its_jobs(tmp_path: Path) -> None:
     async with embedded(application(), settings=settings_in(tmp_path)) as host:
         job = await host.app.submit("double", 4, delay=2)
@@ -109,7 +107,6 @@ async def test_a_failed_node_restarts_with_its_jobs(tmp_path: Path) -> None:
         await until(lambda: host.failure is None)
 
 
-@pytest.mark.slow
 async def test_no_empty_node_replaces_one_whose_data_is_gone(tmp_path: Path) -> None:
     folder = tmp_path / "jobs"
     async with embedded(application(), settings=settings_in(folder), worker=False) as host:
@@ -123,7 +120,6 @@ async def test_no_empty_node_replaces_one_whose_data_is_gone(tmp_path: Path) -> 
         assert not (folder / "journal").exists()
 
 
-@pytest.mark.slow
 async def test_a_takeover_at_another_address_moves_the_worker(tmp_path: Path) -> None:
     settings = settings_in(tmp_path)
     moved = settings_in(tmp_path, listen=settings.listen)
@@ -134,8 +130,6 @@ async def test_a_takeover_at_another_address_moves_the_worker(tmp_path: Path) ->
         assert await runs_a_job(second)
 
 
-@pytest.mark.slow
-@pytest.mark.extended
 @pytest.mark.parametrize("secret", [None, "another secret that is long enough"])
 async def test_each_process_of_a_refused_replica_reports_it(
     tmp_path: Path, secret: str | None
@@ -160,7 +154,6 @@ async def test_each_process_of_a_refused_replica_reports_it(
         assert not any(host.failure for host in members)
 
 
-@pytest.mark.slow
 async def test_new_nodes_say_whom_they_wait_for_and_found_no_second_cluster(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -183,7 +176,6 @@ async def test_new_nodes_say_whom_they_wait_for_and_found_no_second_cluster(
             assert old.failure is None
 
 
-@pytest.mark.slow
 async def test_handshakes_that_fail_while_the_node_starts_are_no_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -198,7 +190,6 @@ async def test_handshakes_that_fail_while_the_node_starts_are_no_failure(
         await until(lambda: host.failure)
 
 
-@pytest.mark.slow
 async def test_a_service_uses_the_peers_while_its_node_is_down(tmp_path: Path) -> None:
     async with three_hosts(tmp_path) as (host, *_):
         await asyncio.sleep(2)
@@ -286,7 +277,6 @@ async def test_a_certificate_that_the_application_refuses_is_a_failure(tmp_path:
         assert "not valid for 'localhost'" in str(host.failure)
 
 
-@pytest.mark.slow
 async def test_a_node_that_cannot_join_lets_its_service_start_and_stop(tmp_path: Path) -> None:
     secret = "a secret that is long enough"
     first = settings_in(tmp_path / "first")
@@ -302,7 +292,6 @@ async def test_a_node_that_cannot_join_lets_its_service_start_and_stop(tmp_path:
                 await until(lambda: host.node is not None and host.failure is None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_worked", [False, True])
 async def test_a_refused_key_is_a_failure_until_its_file_is_corrected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_worked: bool

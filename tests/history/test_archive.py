@@ -201,7 +201,6 @@ async def test_paging_visits_every_row_once(history: History) -> None:
     assert seen == sorted(numbers, reverse=True)
 
 
-@pytest.mark.matrix(6)
 @pytest.mark.parametrize(
     ("filters", "expected"),
     [
@@ -357,7 +356,6 @@ async def test_close_twice_and_flush_after_close(path: Path) -> None:
         await history.flushed(1)
 
 
-@pytest.mark.slow
 async def test_rows_added_during_background_writes_are_not_lost(history: History) -> None:
     """Adds rows while the writer thread swaps its buffers."""
     for index in range(1, 400):

@@ -35,10 +35,8 @@ def traced() -> Iterator[None]:
     tracemalloc.stop()
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("kind", [plain, rich])
 @pytest.mark.parametrize("rows_per_chunk", [1, JOBS])
-@pytest.mark.slow
 def test_cached_bytes_is_close_to_the_real_memory_use(
     tmp_path: Path, traced: None, kind: type, rows_per_chunk: int
 ) -> None:
@@ -72,7 +70,6 @@ def list_all(store: HistoryDatabase) -> None:
         _, before_id = store.page(HistoryQuery(), before_id, 100)
 
 
-@pytest.mark.slow
 def test_the_cache_evicts_chunks_to_stay_within_its_limit(tmp_path: Path) -> None:
     store = HistoryDatabase(tmp_path / "history.sqlite", cache_bytes=100_000)
     rng = random.Random(1)

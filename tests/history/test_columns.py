@@ -41,14 +41,12 @@ def through(column: Column) -> Column:
     return decode(msgspec.msgpack.encode(column))
 
 
-@pytest.mark.slow
 @few
 @given(values)
 def test_packed_values_round_trip(values: Sequence[Any]) -> None:
     assert unpack(through(pack(values)), len(values)) == values
 
 
-@pytest.mark.slow
 @few
 @given(st.sets(numbers, min_size=1))
 def test_packed_ids_round_trip(ids: set[int]) -> None:

@@ -147,7 +147,6 @@ async def content(history: History) -> list[object]:
     return [list(map(as_dict, rows)), [[r.job_id for r in each] for each in runs], list(told)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", nightly.first(1, range(3)))
 async def test_a_fresh_history_becomes_equal_to_its_peers(nodes: Nodes, seed: int) -> None:
     entries = rows_of(seed)
@@ -186,7 +185,6 @@ async def test_undone_jobs_are_not_counted_after_a_fetch(nodes: Nodes) -> None:
     assert await ended(target) == await ended(source) == {"cancelled": 0, "completed": 59}
 
 
-@pytest.mark.slow
 async def test_messages_are_small_and_an_entry_may_take_several(nodes: Nodes) -> None:
     rows = [job(n, 5) for n in range(1, 3 * ROWS_MAX)]
     large = [job(n, 6, payload=bytes(300_000)) for n in range(10_000, 10_010)]
@@ -205,8 +203,6 @@ async def test_messages_are_small_and_an_entry_may_take_several(nodes: Nodes) ->
     assert await content(target) == await content(source)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("where", [0, 31, 32, 40, -1])
 async def test_a_damaged_message_is_refused_and_nothing_of_it_is_written(
     nodes: Nodes, where: int
@@ -224,7 +220,6 @@ async def test_a_damaged_message_is_refused_and_nothing_of_it_is_written(
     assert target.stats()["rows_fetched"] == 0
 
 
-@pytest.mark.slow
 async def test_a_message_with_the_accepted_secret_is_stored(nodes: Nodes) -> None:
     source = await nodes.full("source", rows_of(1))
     target = nodes.history("target")
@@ -235,7 +230,6 @@ async def test_a_message_with_the_accepted_secret_is_stored(nodes: Nodes) -> Non
     assert target.stats()["rows_fetched"] > 0
 
 
-@pytest.mark.slow
 async def test_a_message_of_another_cluster_secret_or_range_is_refused(nodes: Nodes) -> None:
     source = await nodes.full("source", rows_of(1))
     target = nodes.history("target")
@@ -254,7 +248,6 @@ async def test_a_message_of_another_cluster_secret_or_range_is_refused(nodes: No
     assert await target.list() == []
 
 
-@pytest.mark.slow
 async def test_the_sender_notices_corruption_on_its_own_disk(nodes: Nodes) -> None:
     await nodes.full("source", rows_of(1))
     await nodes.open["source"].close()
@@ -270,7 +263,6 @@ async def test_the_sender_notices_corruption_on_its_own_disk(nodes: Nodes) -> No
     assert SEAL.open(sealed).end == LogCursor(gap.first_index), "what is before it, and no more"
 
 
-@pytest.mark.slow
 async def test_a_fetch_resumes_from_another_peer_after_a_restart_without_duplicates(
     nodes: Nodes,
 ) -> None:
@@ -295,7 +287,6 @@ async def test_a_fetch_resumes_from_another_peer_after_a_restart_without_duplica
     assert nothing_is_twice(nodes.path("target"))
 
 
-@pytest.mark.slow
 async def test_a_write_that_fails_half_way_leaves_gap_and_rows_as_they_were(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -318,7 +309,6 @@ async def test_a_write_that_fails_half_way_leaves_gap_and_rows_as_they_were(
     assert await content(target) == await content(source)
 
 
-@pytest.mark.slow
 async def test_live_writes_go_on_and_rows_that_are_here_already_are_not_doubled(
     nodes: Nodes,
 ) -> None:
@@ -346,7 +336,6 @@ async def test_live_writes_go_on_and_rows_that_are_here_already_are_not_doubled(
     assert nothing_is_twice(nodes.path("target"))
 
 
-@pytest.mark.slow
 async def test_jobs_beyond_the_retention_are_not_fetched(nodes: Nodes) -> None:
     entries = rows_of(4)
     source = await nodes.full("source", entries)
@@ -370,7 +359,6 @@ async def test_a_gap_that_is_too_old_is_forgotten(nodes: Nodes) -> None:
     assert target.is_complete
 
 
-@pytest.mark.slow
 async def test_a_peer_does_not_serve_a_range_that_it_lacks(nodes: Nodes) -> None:
     entries = rows_of(5)
     peer = nodes.history("peer")
@@ -385,7 +373,6 @@ async def test_a_peer_does_not_serve_a_range_that_it_lacks(nodes: Nodes) -> None
     assert SEAL.open(sealed).end <= LogCursor(101)  # The message stops at the peer's gap.
 
 
-@pytest.mark.slow
 async def test_a_range_that_the_peer_pruned_counts_as_pruned(nodes: Nodes) -> None:
     source = nodes.history("source", retention_ms=500)
     await fed(source, rows_of(6))
@@ -401,7 +388,6 @@ async def test_a_range_that_the_peer_pruned_counts_as_pruned(nodes: Nodes) -> No
     assert ours.pruned_ms == theirs.pruned_ms > 0
 
 
-@pytest.mark.slow
 async def test_a_history_with_a_destroyed_file_fetches_all_entries_up_to_its_snapshot(
     nodes: Nodes,
 ) -> None:
@@ -419,7 +405,6 @@ async def test_a_history_with_a_destroyed_file_fetches_all_entries_up_to_its_sna
     assert len(list(nodes.path("target").parent.glob("history.sqlite.damaged-*"))) == 1
 
 
-@pytest.mark.slow
 async def test_corrupt_chunks_are_fetched_again_from_a_peer(nodes: Nodes) -> None:
     entries = rows_of(10)
     source, target = await nodes.full("source", entries), await nodes.full("target", entries)
@@ -440,7 +425,6 @@ async def test_corrupt_chunks_are_fetched_again_from_a_peer(nodes: Nodes) -> Non
     assert nothing_is_twice(nodes.path("target"))
 
 
-@pytest.mark.slow
 async def test_a_range_with_a_corrupt_chunk_is_not_served(nodes: Nodes) -> None:
     source = await nodes.full("source", rows_of(11))
     db = sqlite3.connect(nodes.path("source"))
@@ -471,7 +455,6 @@ async def test_a_chunk_never_gets_the_number_of_one_that_was_dropped(nodes: Node
     assert await history.lookup(1) is None
 
 
-@pytest.mark.slow
 async def test_the_steps_of_functions_come_with_their_jobs(nodes: Nodes) -> None:
     source, rng = nodes.history("source"), random.Random(1)
     steps = {

@@ -19,8 +19,6 @@ from cluster.machine.stored.jobs.tables.notes import Notes, Search
 from cluster.settings.retention_rules import parse_rule
 from tests.history.history_rig import ended, job
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[HistoryDatabase]:

@@ -91,7 +91,6 @@ def merge(path: Path, store: HistoryDatabase, span_ms: int = HOUR_MS) -> ChunkMe
     return merger
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_many_small_chunks_become_a_few_with_the_same_rows(
     path: Path, store: HistoryDatabase, seed: int
@@ -115,7 +114,6 @@ def test_many_small_chunks_become_a_few_with_the_same_rows(
         assert listed(store, query) == wanted
 
 
-@pytest.mark.slow
 def test_merged_chunks_are_not_read_or_merged_again(
     path: Path, store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,7 +123,6 @@ def test_merged_chunks_are_not_read_or_merged_again(
     assert merge(path, store).chunks_merged == 0
 
 
-@pytest.mark.slow
 def test_jobs_of_many_bands_are_merged_by_the_second_pass(
     path: Path, store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,7 +137,6 @@ def test_jobs_of_many_bands_are_merged_by_the_second_pass(
     assert listed(store) == sorted(rows, key=lambda row: -row.job_id)
 
 
-@pytest.mark.slow
 def test_a_merged_chunk_spans_a_limited_time(path: Path, store: HistoryDatabase) -> None:
     """Otherwise one younger job would keep all the old jobs of its chunk from being pruned."""
     at_an_ordinary_pace(store, 200, every_ms=HOUR_MS // 20)
@@ -217,7 +213,6 @@ def test_a_reader_finds_a_job_whose_chunk_is_merged_meanwhile(
     reader.close()
 
 
-@pytest.mark.slow
 async def test_a_peer_goes_on_fetching_while_chunks_are_merged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -257,7 +252,6 @@ def test_a_damaged_chunk_is_left_for_its_readers_to_find(
         listed(store)
 
 
-@pytest.mark.slow
 def test_a_power_failure_at_any_moment_loses_nothing(
     tmp_path: Path, store: HistoryDatabase
 ) -> None:

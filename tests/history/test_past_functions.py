@@ -96,8 +96,6 @@ def large(job_id: int) -> Function:
     return Function(job_id, records, restarts=1, size=sum(each.size for each in records))
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_a_large_journal_is_written_read_and_backed_up_in_parts(tmp_path: Path) -> None:
     history = History.open(tmp_path / "history.sqlite", 0, ManualClock(NOW_MS))
     rows, functions = (
@@ -140,7 +138,6 @@ async def test_a_large_journal_is_written_once_the_disk_has_room(
     await history.close()
 
 
-@pytest.mark.slow
 def test_a_large_journal_of_an_earlier_release_is_read_unless_it_is_damaged() -> None:
     function = large(1)
     compressed = zlib.compress(msgpack.encode(function), 0)

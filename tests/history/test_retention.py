@@ -134,7 +134,6 @@ def fill_up(folder: Path) -> None:
     assert shutil.disk_usage(folder).free == 0
 
 
-@pytest.mark.slow
 async def test_within_the_budget_nothing_goes_early(site: Site) -> None:
     await site.fill(4)
     site.prune(16)
@@ -142,7 +141,6 @@ async def test_within_the_budget_nothing_goes_early(site: Site) -> None:
     assert not site.history.warnings()
 
 
-@pytest.mark.slow
 async def test_a_changed_rule_also_covers_jobs_that_were_already_examined(site: Site) -> None:
     await site.fill(1)
     site.clock.advance(DAY_MS)
@@ -152,7 +150,6 @@ async def test_a_changed_rule_also_covers_jobs_that_were_already_examined(site: 
     assert await site.ids() == [*range(8, 65, 8)]
 
 
-@pytest.mark.slow
 async def test_the_kept_log_goes_first_then_old_successes_then_failures(site: Site) -> None:
     kept_log = site.path.parent / "past" / f"{1:016d}-{1:020d}.seg"
     kept_log.parent.mkdir()
@@ -184,8 +181,6 @@ async def test_the_kept_log_goes_first_then_old_successes_then_failures(site: Si
     assert not site.history.warnings()
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("bursts", [[2] * 24, [48]], ids=["steady", "backlog"])
 async def test_the_writer_keeps_the_budget_without_maintenance(
     site: Site, bursts: list[int]
@@ -202,8 +197,6 @@ async def test_the_writer_keeps_the_budget_without_maintenance(
     assert sum(each.jobs for each in totals.values()) == site.last_id
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_failures_stay_while_new_successes_keep_the_history_at_its_budget(site: Site) -> None:
     await site.fill(8)
     failed = await site.ids("failed")
@@ -215,8 +208,6 @@ async def test_failures_stay_while_new_successes_keep_the_history_at_its_budget(
     assert await site.ids("failed") == failed
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_fetched_jobs_keep_the_budget_without_maintenance(site: Site, tmp_path: Path) -> None:
     await site.fill(30)
     new, codec, start = Site(tmp_path / "new"), TransferCodec("c", None), LogCursor(1)
@@ -374,7 +365,6 @@ async def test_a_backup_reads_the_same_bytes_twice_while_jobs_finish_and_expire(
         assert [*frozen.stored_chunks()] == first
 
 
-@pytest.mark.slow
 async def test_a_backup_may_exceed_the_budget_a_little_and_then_gives_way(site: Site) -> None:
     await site.fill(4)
     assert site.history.pruner.space.checkpoint()
@@ -391,7 +381,6 @@ async def test_a_backup_may_exceed_the_budget_a_little_and_then_gives_way(site: 
         [*frozen.stored_chunks()]
 
 
-@pytest.mark.slow
 async def test_the_floor_is_for_jobs_and_not_for_the_ballast(site: Site) -> None:
     await site.fill(10)
     ballast_of(site.path).write_bytes(b"x" * BALLAST_BYTES)
@@ -422,7 +411,6 @@ def test_the_history_leaves_a_share_of_the_volume_free(others: int, history: int
     assert budgets.history_bytes == budgets.kept_log_bytes == history * gib
 
 
-@pytest.mark.slow
 async def test_a_dropped_success_does_not_uncover_an_earlier_failure(site: Site) -> None:
     await site.finish((9_000, "failed"), (9_001, "failed"))
     await site.finish((9_000, "completed"))
@@ -432,7 +420,6 @@ async def test_a_dropped_success_does_not_uncover_an_earlier_failure(site: Site)
     assert await site.history.lookup(9_001) is not None
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("cause", ["space", "rule", "age"])
 async def test_results_stay_while_a_workflow_needs_them(site: Site, cause: str) -> None:
     needed = {"workflow:1/each"}
@@ -481,8 +468,6 @@ async def test_a_new_member_learns_what_its_source_dropped(site: Site, tmp_path:
     await new.history.close()
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("file", ["new", "old", "converted"])
 async def test_expired_jobs_return_their_space(site: Site, file: str) -> None:
     await site.fill(8)
@@ -517,7 +502,6 @@ async def test_a_running_history_frees_a_full_disk(volume: Path) -> None:
     await site.history.close()
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_a_lower_retention_frees_a_full_disk_of_a_history_that_never_drops(
@@ -541,7 +525,6 @@ async def test_a_lower_retention_frees_a_full_disk_of_a_history_that_never_drops
     await site.history.close()
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize("log_mib", [0, 3])
 @pytest.mark.parametrize("thread", ["writer", "maintenance"])

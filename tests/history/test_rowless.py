@@ -68,7 +68,6 @@ def _encoded(ended: FinishedBatch, cut: int) -> list[bytes]:
     return [chunk_codec.encode(ended.values(start, stop), stop - start) for start, stop in places]
 
 
-@pytest.mark.matrix(6)
 @pytest.mark.parametrize("ends_in_order", [True, False])
 @pytest.mark.parametrize("seed", range(8))
 def test_slices_and_rows_encode_the_same(seed: int, ends_in_order: bool) -> None:

@@ -5,7 +5,6 @@ from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -140,8 +139,6 @@ def check(store: HistoryDatabase, expected: list[FinishedJob]) -> None:
         assert store.runs(schedule_id, nominal_ms, 1 << 62, 1_000) == wanted
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @settings(max_examples=nightly.size(25, 60), deadline=None, derandomize=True)
 @given(lots, st.integers(0, 100))
 def test_queries_of_the_file_match_a_plain_list_of_rows(
@@ -167,7 +164,6 @@ def test_queries_of_the_file_match_a_plain_list_of_rows(
         in_two.close()
 
 
-@pytest.mark.slow
 @settings(max_examples=nightly.size(25, 60), deadline=None, derandomize=True)
 @given(lots, st.integers(1, 60))
 def test_queries_of_the_buffer_match_a_plain_list_of_rows(

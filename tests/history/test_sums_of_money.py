@@ -3,8 +3,6 @@
 import random
 from pathlib import Path
 
-import pytest
-
 from cluster.history import FinishedJob, hourly_and_daily_totals
 from cluster.history.chunks.merging import ChunkMerger
 from cluster.history.hourly_and_daily_totals import DAY_MS, JobTotals, TotalsKey
@@ -47,7 +45,6 @@ def _rows_of_jobs(count: int) -> list[FinishedJob]:
     return made
 
 
-@pytest.mark.slow
 def test_all_sums_agree(tmp_path: Path) -> None:
     store = HistoryDatabase(tmp_path / "history.sqlite")
     rows = _rows_of_jobs(3_000)

@@ -85,7 +85,6 @@ def test_each_end_of_a_job_is_counted_however_soon_it_came_back(
     ]  # fmt: skip
 
 
-@pytest.mark.slow
 def test_totals_match_the_jobs(
     tmp_path: Path, store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,7 +270,6 @@ def test_attempts_before_a_manual_retry_are_counted_once(
     assert found == {"failed": 100 + 200, "completed": 300 + 400}
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_undone_ends_do_not_count_in_the_totals(tmp_path: Path, seed: int) -> None:
     """This holds however the rows are batched, and if the log is replayed after a crash."""

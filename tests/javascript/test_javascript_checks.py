@@ -24,7 +24,6 @@ OPTIONS = {
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.slow,
     pytest.mark.skipif(not MODULES.exists(), reason="needs `.ci/install javascript`"),
 ]
 
@@ -46,14 +45,12 @@ def faults(tool: str, root: Path) -> str:
     return "\n".join(each for each in reports if each.partition("(")[0] not in UNCHECKED)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("tool", OPTIONS)
 def test_the_scripts_are_clean(tool: str) -> None:
     assert {*scripts(ROOT)} > UNCHECKED
     assert not (found := faults(tool, ROOT)), found
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("tool", "fault"), [("eslint", "no-unused-vars"), ("tsc", "'titel'")])
 def test_only_the_new_file_is_reported(tmp_path: Path, tool: str, fault: str) -> None:
     (tmp_path / "docs").mkdir()

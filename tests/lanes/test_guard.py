@@ -87,7 +87,6 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
     return read_results(folder / "results.json")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", OFFENDERS)
 def test_an_unmarked_test_that_is_not_hermetic_fails(results: Results, name: str) -> None:
     reports = {failure.test: failure.report for failure in results.failures}

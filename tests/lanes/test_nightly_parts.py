@@ -71,7 +71,6 @@ def sample(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return str(tmp_path / "test_sample.py")
 
 
-@pytest.mark.extended
 @pytest.mark.real
 def test_the_table_shows_the_result_and_the_seeds_of_each_part(sample: str, tmp_path: Path) -> None:
     outcomes = [run_part(part, tmp_path) for part in in_shards(2, Part("few", [sample]))]
@@ -82,7 +81,6 @@ def test_the_table_shows_the_result_and_the_seeds_of_each_part(sample: str, tmp_
     assert failed[-1].endswith("test_seeded[9]")
 
 
-@pytest.mark.extended
 @pytest.mark.real
 def test_a_part_that_takes_too_long_is_stopped(sample: str, tmp_path: Path) -> None:
     assert run_part(Part("hang", [sample], "not nightly"), tmp_path, 1).verdict == "TOO SLOW"

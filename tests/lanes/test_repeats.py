@@ -60,7 +60,6 @@ def run_ci(
     return has_passed, len((folder / "runs").read_text()), repeats.stdout
 
 
-@pytest.mark.extended
 def test_a_real_test_that_passes_twice_alone_is_printed_with_its_first_failure(
     tmp_path: Path,
 ) -> None:
@@ -70,18 +69,15 @@ def test_a_real_test_that_passes_twice_alone_is_printed_with_its_first_failure(
     assert "the failure of run 1" in ending
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("run", [2, 3])
 def test_a_second_failure_fails_ci(tmp_path: Path, run: int) -> None:
     assert run_ci(tmp_path, REAL, [1, run])[:2] == (False, run)
 
 
-@pytest.mark.extended
 def test_a_skipped_repetition_fails_ci(tmp_path: Path) -> None:
     assert run_ci(tmp_path, REAL, [1], skipped_runs=(2,))[:2] == (False, 2)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("markers", ["", f"{REAL}, pytest.mark.counts_work"])
 def test_hermetic_tests_and_tests_that_count_work_run_once(tmp_path: Path, markers: str) -> None:
     assert run_ci(tmp_path, markers, [1])[:2] == (False, 1)

@@ -129,7 +129,6 @@ def test_the_finished_row_of_a_dead_letter_is_unchanged_by_a_retry() -> None:
     assert [a.outcome for a in row.extra.attempts] == ["failed"]
 
 
-@pytest.mark.slow
 def test_unique_task_and_queue_names_do_not_leak_memory() -> None:
     state = State()
     names = QUEUES_IDLE_MAX + 500

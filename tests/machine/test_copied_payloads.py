@@ -226,8 +226,6 @@ def raft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RaftState:
     return raft
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("story", STORIES)
 async def test_copies_fill_neither_the_memory_nor_a_snapshot_record(
     story: Story, raft: RaftState
@@ -244,7 +242,6 @@ async def test_copies_fill_neither_the_memory_nor_a_snapshot_record(
     assert [*snapshot.dump(raft.state)] == records
 
 
-@pytest.mark.slow
 async def test_a_restored_replica_of_level_13_spills_its_waiting_items(raft: RaftState) -> None:
     raft.restore(snapshot.dump(State()))
     with bounded_memory():
@@ -253,7 +250,6 @@ async def test_a_restored_replica_of_level_13_spills_its_waiting_items(raft: Raf
     assert [json.decode(bytes(each))[0] for each in reversed(waiting)] == [*range(1, COPIES)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [LEVEL_13, HIGHEST_LEVEL])
 async def test_a_large_function_is_split_and_joined(raft: RaftState, level: int) -> None:
     run(completed_calls, level, raft)
@@ -266,7 +262,6 @@ async def test_a_large_function_is_split_and_joined(raft: RaftState, level: int)
     assert encode_with_values(before.callers.find(1)) == msgpack.encode(after.callers.find(1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [LEVEL_13, HIGHEST_LEVEL])
 async def test_a_large_mailbox_is_split_and_joined(raft: RaftState, level: int) -> None:
     run(full_mailbox, level, raft)

@@ -61,7 +61,6 @@ def submit(count: int, queue: str = "default", run_at_ms: int = 0) -> c.SubmitJo
     return c.SubmitJobs([c.JobGroup(JobSpec("work", queue), [b"1"] * count, run_at_ms)])
 
 
-@pytest.mark.slow
 @settings(hunt, max_examples=EXAMPLES // 3)
 @given(script=scripts)
 def test_any_log_has_the_same_outcome(script: Script) -> None:
@@ -197,7 +196,6 @@ def single_jobs(dice: Random, places: list[int], has_keys: bool = False) -> Subm
     return SubmitEach(options, places, jobs, [1] * len(jobs))
 
 
-@pytest.mark.matrix(6)
 @pytest.mark.parametrize("seed", range(60))
 def test_jobs_that_share_a_check_start_as_if_each_were_checked(seed: int) -> None:
     dice = Random(seed)

@@ -40,7 +40,6 @@ EARLIER_BYTES = [
 ]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("name", ALL_LOGS)
 def test_a_golden_log_replays_to_the_same_digests_and_states(name: str) -> None:
     entries, ends = entries_of(name), json.loads((GOLDEN / f"{name}.json").read_text())
@@ -53,7 +52,6 @@ def test_a_golden_log_replays_to_the_same_digests_and_states(name: str) -> None:
     assert next(entries, None) is None
 
 
-@pytest.mark.slow
 def test_a_state_of_an_old_level_is_raised_alike_from_its_log_and_from_its_snapshot() -> None:
     """A node may write a snapshot before the first leader has raised the level."""
     for entries in runs_of("old-branches"):
@@ -193,14 +191,12 @@ def fields_of_level(level: int) -> set[str]:
     return {name for name in names if "." in name and "=" not in name}
 
 
-@pytest.mark.slow
 def test_the_scripted_run_sets_every_field_of_level_18(scripted_values: list[object]) -> None:
     unset = fields_of_level(LEVEL_18) - {*fields_set_in(scripted_values)}
     # Only a function with more than 1,000 streamed calls sets this field.
     assert unset == {"StreamingCaller.first_number"}
 
 
-@pytest.mark.slow
 def test_the_scripted_run_sets_every_field_of_level_19(scripted_values: list[object]) -> None:
     declared = {name for name, level in FIELD_LEVELS.items() if level == LEVEL_19}
     expected = fields_of_level(LEVEL_19) | declared
@@ -217,7 +213,6 @@ def test_every_command_has_a_sample() -> None:
     assert {type(command) for command in SAMPLES} == set(get_args(Command))
 
 
-@pytest.mark.matrix(52)
 @pytest.mark.parametrize("command", SAMPLES, ids=lambda command: type(command).__name__)
 def test_a_commands_encoding_is_unchanged(command: Command) -> None:
     encoded = msgspec.msgpack.encode(command)
@@ -234,7 +229,6 @@ def is_kept(told: object, now: object) -> bool:
     return told == now
 
 
-@pytest.mark.matrix(51)
 @pytest.mark.parametrize(("name", "told"), EARLIER_BYTES)
 def test_a_command_of_an_earlier_release_is_still_read(name: str, told: str) -> None:
     written = bytes.fromhex(told)
@@ -251,7 +245,6 @@ def test_the_encoding_of_attempts_and_batches_is_unchanged() -> None:
     assert msgspec.msgpack.decode(batch) == [7, 8, [[16, 1]]]
 
 
-@pytest.mark.matrix(54)
 @pytest.mark.parametrize("name", BYTES)
 def test_fields_of_a_newer_release_are_ignored(name: str) -> None:
     current = msgspec.msgpack.decode(bytes.fromhex(BYTES[name]), type=Command)

@@ -40,13 +40,11 @@ from cluster.machine.stored.workers.rows import WorkerSpec
 from tests.machine_driver import tell
 
 
-@pytest.mark.slow
 def test_released_levels_are_frozen() -> None:
     if changes := changes_to_released_levels():
         pytest.fail(changes, pytrace=False)
 
 
-@pytest.mark.slow
 def test_every_declared_level_is_valid() -> None:
     assert set(COMMAND_LEVELS) == set(get_args(c.Command))
     assert sorted(feature_level_support.LEVELS) == [*range(BASE_LEVEL, HIGHEST_LEVEL + 1)]
@@ -83,7 +81,6 @@ def released_row(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(released_formats, "released_lines", lambda: released)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("released_row")
 @pytest.mark.parametrize(
     ("fields", "declared", "new_row"),
@@ -106,7 +103,6 @@ def test_an_addition_to_a_nested_row_needs_the_open_level(
         assert level_needed(msgspec.convert([999, row], command)) == level
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("released_row")
 @pytest.mark.parametrize("fields", [[("shade", int), NAME], [("name", str)], [(*NAME, "red")], []])
 def test_a_released_field_keeps_its_position_type_and_default(

@@ -211,7 +211,6 @@ def are_larger(later: tuple[int, int], earlier: tuple[int, int]) -> bool:
     return later[0] > earlier[0] and later[1] > earlier[1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_tokens_grow_through_any_sequence_of_restores(seed: int) -> None:
     rng, clock_ms = random.Random(seed), NOW_MS
@@ -230,7 +229,6 @@ def test_tokens_grow_through_any_sequence_of_restores(seed: int) -> None:
             assert are_larger(last, earlier)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("clock_ms", [0, 5_000, NOW_MS - 9 * YEAR_MS, NOW_MS - MINUTE_MS, 1 << 52])
 def test_tokens_keep_growing_when_a_restore_has_a_wrong_clock(clock_ms: int) -> None:
     old = restored("01", NOW_MS)

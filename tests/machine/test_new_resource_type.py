@@ -18,7 +18,6 @@ HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
 
 
-@pytest.mark.extended
 @pytest.mark.real
 def test_one_module_and_its_entry_make_a_resource_type(tmp_path: Path) -> None:
     copy = tmp_path / "cluster"

@@ -19,8 +19,6 @@ def run(search: YieldingSearch[Any], between: Any = lambda: None) -> Any:
         between()
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", nightly.first(2, range(20)))
 def test_pages_are_those_of_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The tables change between searches, and between the steps of a search."""

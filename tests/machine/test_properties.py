@@ -1,7 +1,6 @@
 """Property tests of the state machine. For a longer search, set `MACHINE_EXAMPLES=20000`."""
 
 import msgspec
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from machine_replicas import (
@@ -30,7 +29,6 @@ def test_invariants_hold_and_replay_is_exact(script: Script) -> None:
     assert dump(again) == dump(state)
 
 
-@pytest.mark.slow
 @hunt
 @given(script=scripts)
 def test_rows_of_ended_jobs_never_change_again(script: Script) -> None:
@@ -61,7 +59,6 @@ def test_a_replica_restored_from_a_snapshot_goes_on_as_the_others(
     assert twin.digest == state.digest
 
 
-@pytest.mark.slow
 @hunt
 @given(
     script=scripts,

@@ -121,8 +121,6 @@ def any_move(state: State, rng: random.Random) -> Commands:
     return [each for each in commands if not isinstance(each, OF_THEIR_ENTRY)]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", nightly.first(3, range(8)))
 @pytest.mark.parametrize("move", [lifecycle_move, any_move])
 def test_reads_do_not_depend_on_how_commands_share_entries(

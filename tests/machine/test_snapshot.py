@@ -165,13 +165,10 @@ def busy() -> bytes:
     raise AssertionError(f"no move in machine_moves.py fills {set(SECTIONS) - filled}")
 
 
-@pytest.mark.slow
 def test_the_busy_state_fills_every_section() -> None:
     assert {section for section, _ in records(busy())} == set(SECTIONS)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @settings(deadline=None, max_examples=50)
 @given(sizes=st.lists(st.integers(1, 400), min_size=1, max_size=20))
 def test_chunks_may_be_cut_anywhere(sizes: list[int]) -> None:
@@ -186,8 +183,6 @@ def test_chunks_may_be_cut_anywhere(sizes: list[int]) -> None:
     assert dump(restored) == data
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_a_truncated_snapshot_is_refused() -> None:
     data = busy()
     for end in [*range(0, len(data), nightly.size(397, 97)), *range(len(data) - 40, len(data))]:
@@ -195,8 +190,6 @@ def test_a_truncated_snapshot_is_refused() -> None:
             snapshot.load([data[:end]])
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @settings(deadline=None, max_examples=nightly.size(60, 300))
 @given(at=st.integers(0, 1 << 20), value=st.integers(0, 255))
 def test_a_damaged_byte_is_refused_or_harmless(at: int, value: int) -> None:
@@ -208,7 +201,6 @@ def test_a_damaged_byte_is_refused_or_harmless(at: int, value: int) -> None:
     dump(restored)
 
 
-@pytest.mark.slow
 def test_sections_are_read_in_order_and_once() -> None:
     parts = records(busy())
     whole = b"".join(data for _, data in parts)
@@ -325,7 +317,6 @@ def test_jobs_share_equal_timestamps_in_memory_after_a_restart() -> None:
     assert len({id(job.spec_row) for job in jobs}) == 1
 
 
-@pytest.mark.slow
 def test_ten_thousand_jobs_survive_with_order_and_counts() -> None:
     state = State()
     for n in range(50):

@@ -70,7 +70,6 @@ VALUES = [f"v{n}" for n in range(COUNT)]
 SETS = [KeySet((JobKey("customer", value, 2),)) for value in VALUES]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("before", "command"),
     [
@@ -148,7 +147,6 @@ def test_a_listener_for_leaders_is_skipped_while_the_node_follows() -> None:
         assert [each.listener for each in subscriptions] == expected
 
 
-@pytest.mark.slow
 def test_firing_thousands_of_timers_within_one_second_yields() -> None:
     """The timers have different due times, but start out in the same slot of the timer wheel."""
     state, count = State(), 2 * CASCADED_PER_YIELD
@@ -193,7 +191,6 @@ FOLLOWING = StepPlan("then", SPEC, (b"1",), (), (Edge(0, "ended"),))
 WAITING = StepPlan("wait", SPEC, (b"",), wait=Wait(until_ms=61_000))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", [StepPlan("job", SPEC, (b"1",)), WAITING])
 def test_advancing_thousands_of_workflows_yields(first: StepPlan) -> None:
     """The first steps are either jobs that time out or waits that end at the same time."""
@@ -206,8 +203,6 @@ def test_advancing_thousands_of_workflows_yields(first: StepPlan) -> None:
     assert len(answer[1].jobs_ready) == COUNT
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_a_workflow_of_many_steps_and_items_yields() -> None:
     state = State()
     items = b"[%b]" % b",".join([b"1"] * 100)
@@ -254,7 +249,6 @@ def test_unblocking_thousands_of_dependents_yields() -> None:
     assert len(answer[1].jobs_ready) == COUNT
 
 
-@pytest.mark.slow
 def test_releasing_thousands_of_locks_yields() -> None:
     state = State()
     worker = c.RegisterWorker(WorkerSpec("host", COUNT, ("*",), ()))

@@ -46,8 +46,6 @@ def obvious(state: State, wanted: JobFilter, before_id: int, limit: int) -> list
     return found[:limit]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @settings(
     max_examples=EXAMPLES,
     deadline=None,
@@ -152,7 +150,6 @@ def test_schedules_are_paged_by_id() -> None:
     assert [row.id for row in views.schedules(state, "b", 3)] == ["c", "s1"]
 
 
-@pytest.mark.slow
 @given(moves=st.lists(st.integers(-30, 30), max_size=40), seen=st.integers(0, 30))
 def test_specs_that_change_during_a_search_are_found(moves: list[int], seen: int) -> None:
     """Each job has its own tag. A negative move cancels a job, a multiple of 3 advances the search,

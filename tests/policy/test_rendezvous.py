@@ -17,7 +17,6 @@ def homes(workers: list[int]) -> dict[str, int]:
     return {key: workers[hashes.choose(key, everybody).bit_length() - 1] for key in KEYS}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_only_the_keys_of_a_joining_or_leaving_worker_move(seed: int) -> None:
     rng = random.Random(seed)
@@ -32,7 +31,6 @@ def test_only_the_keys_of_a_joining_or_leaving_worker_move(seed: int) -> None:
     assert {before[key] for key in moved} == {gone}
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(10))
 def test_keys_are_spread_evenly(seed: int) -> None:
     rng = random.Random(seed)

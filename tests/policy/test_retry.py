@@ -45,7 +45,6 @@ def test_a_growing_series_ends_at_its_cap(strategy: str) -> None:
     assert retry_delay_ms(strategy, 10**6, 1, 300_000, False, RNG) == 300_000
 
 
-@pytest.mark.slow
 @given(
     strategy=st.sampled_from(sorted(STRATEGIES)),
     failures=st.integers(0, 10**6),

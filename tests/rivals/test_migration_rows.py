@@ -120,7 +120,6 @@ class Busy(Exception):
     retry_after_seconds = 30
 
 
-@pytest.mark.slow
 @each_row
 async def test_on_quorate(row: Row) -> None:
     advice = advice_in_manual()[row.library, row.setting]

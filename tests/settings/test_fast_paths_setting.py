@@ -72,7 +72,6 @@ async def run_jobs(client: Client) -> None:
         assert (await found.json())["output"] == 5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fast_paths", [True, False])
 async def test_jobs_end_alike_and_the_setting_decides_the_path(
     tmp_path: Path, fast_paths: bool

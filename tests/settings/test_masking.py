@@ -94,7 +94,6 @@ def test_log_lines_of_libraries_mask_credentials() -> None:
     )
 
 
-@pytest.mark.slow
 def test_masking_takes_linear_time() -> None:
     """Any client can get such a line logged, and a quadratic search would take minutes."""
     line = "://a:b," * 100_000

@@ -51,7 +51,6 @@ def test_the_file_may_be_named_by_a_variable(tmp_path: Path) -> None:
     assert load(QUORATE_CONFIG=toml(tmp_path, 'name = "n1"')).name == "n1"
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("key", [info.name for info in msgspec.structs.fields(Settings)])
 def test_every_setting_has_a_flag_a_variable_and_a_key(key: str, tmp_path: Path) -> None:
     secret_file, key_file = tmp_path / "secret", tmp_path / "key"
@@ -140,7 +139,6 @@ def test_peers_may_name_this_node_and_repeat_themselves() -> None:
     assert settings.warnings() == []
 
 
-@pytest.mark.matrix(16)
 @pytest.mark.parametrize(
     ("argv", "parts"),
     [
@@ -232,7 +230,6 @@ def variables_of(parser: argparse.ArgumentParser) -> Iterator[str]:
                 yield from variables_of(each) if name != "node" else ()
 
 
-@pytest.mark.slow
 def test_a_node_ignores_the_variables_of_the_cli() -> None:
     others = {*variables_of(build_parser())} - {*map(env_var_of, Settings.__struct_fields__)}
     assert len(others) > 100

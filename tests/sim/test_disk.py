@@ -89,7 +89,6 @@ def test_any_subset_of_unsynced_writes_may_survive_and_nothing_else() -> None:
     assert seen == {bytes(b"%c%c%c." % (a, b, c)) for a in b"0." for b in b"1." for c in b"2."}
 
 
-@pytest.mark.slow
 def test_a_write_may_be_torn_at_any_byte_and_any_sector() -> None:
     lengths, holes = set(), 0
     for seed in range(3000):

@@ -23,8 +23,6 @@ def run(world: str, seed: int, way: str = "both") -> Told:
     return tell(world, seed, options_of(["--minutes", str(MINUTES), "--fast-paths", way]))
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_every_fast_path_is_taken_and_none_once_they_are_off(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -49,20 +47,16 @@ def test_nodes_agree_with_their_twins(world: str, seed: int) -> None:
     assert run(world, seed).failures == []
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_a_node_that_differs_from_its_twin_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Block, "payloads_of", lambda self, ids: [b"0"] * len(ids))
     assert "fast paths change the state" in run("splits", 363, "on").failures[0]
 
 
-@pytest.mark.slow
 def test_a_fast_path_that_ignores_the_setting_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(State, "switch_off_fast_paths", lambda self: None)
     assert "these were taken: blocks" in run("jobs", 4, "off").failures[0]
 
 
-@pytest.mark.slow
 def test_raft_keeps_its_promises_without_its_fast_path() -> None:
     report = raft.run_seed(2, 4.0, shape=raft.Shape(members=3, settings=(("fast_paths", False),)))
     assert report.failures == []

@@ -47,7 +47,6 @@ BUGS: dict[str, tuple[list[tuple[Any, str, Any]], str]] = {
 }
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "seed", [n if n in QUICK else pytest.param(n, marks=pytest.mark.nightly) for n in range(100)]
 )

@@ -6,8 +6,6 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
-
 from chaos.linearizable import IMPOSSIBLE, Operation
 from chaos.sim.raft.clients import step
 from chaos.sim.raft.loop import BEING, NodeLoop
@@ -112,7 +110,6 @@ def test_a_blocked_sender_is_woken_in_its_own_context() -> None:
     pair.loop.close()
 
 
-@pytest.mark.slow
 def test_a_link_whose_first_bytes_are_early_comes_up_once() -> None:
     pair = Pair()
     pair.fabric.base_s = (0.001, 0.1)

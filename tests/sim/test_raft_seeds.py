@@ -15,7 +15,6 @@ SEEDS = int(os.environ.get("SEEDS", "4"))
 SECONDS = 8.0
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
 def test_raft_keeps_its_promises(seed: int) -> None:
     report = run_seed(seed, SECONDS)
@@ -47,7 +46,6 @@ def test_a_stop_that_leaves_its_journal_unwritten_is_noticed(
     assert any("which was durable" in "".join(report.failures) for report in reports)
 
 
-@pytest.mark.slow
 def test_a_lost_disk_is_detected_and_replaced() -> None:
     """A7: the empty node that starts in its place must not count towards a quorum."""
     shape = Shape(members=3, spares=0, scripts=("lost_disk",))
@@ -66,7 +64,6 @@ def test_a_seed_is_one_history() -> None:
     assert printed(code) == first.digest
 
 
-@pytest.mark.slow
 def test_raft_keeps_its_promises_with_interim_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     shape = Shape(settings=(("replay_s", 0.0), ("staggers_snapshots", True)))
     # Applying takes no virtual time, so a snapshot must look free too.

@@ -12,7 +12,6 @@ from cluster.recovery import stored_items
 from tests.nightly import first
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", first(3, dict.fromkeys([3, 7, 9, *range(1, 1_001)])))
 def test_all_acknowledged_work_is_accounted_for_once(seed: int) -> None:
     report = run_seed(seed, kind=FailoverWorld)
@@ -46,8 +45,6 @@ MUTANTS = {
 }
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_recovery_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

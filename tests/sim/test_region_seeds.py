@@ -14,7 +14,6 @@ from cluster.machine.base.feature_levels import OLDEST_SERVED_LEVEL
 from cluster.machine.commands import RaiseLevel
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "seed", [3, 27, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(28, 128))]
 )
@@ -24,7 +23,6 @@ def test_regions_keep_their_invariants(seed: int) -> None:
     assert report.acknowledged
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(3, 53))]
 )
@@ -54,7 +52,6 @@ class LateLearner(RegionWorld):
         await self._repeat("the learner to catch up", is_level)
 
 
-@pytest.mark.slow
 def test_a_distant_learner_catches_up_although_its_snapshot_takes_long() -> None:
     """This seed has a long round trip, small chunks and a short log. The leader used to compact the
     log behind each transfer, so a learner received one snapshot after another."""
@@ -81,8 +78,6 @@ MUTANTS = {
 BEGIN = {"the standby does not wait": 4, "the cut is reported too late": 8}
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_rule_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, attribute, broken, invariant = MUTANTS[name]

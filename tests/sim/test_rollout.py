@@ -18,7 +18,6 @@ MINUTES = 1.0
 Mutant = Callable[[pytest.MonkeyPatch], None]
 
 
-@pytest.mark.slow
 def test_nodes_of_two_releases_serve_one_cluster() -> None:
     refused = 0
     for seed in SEEDS:
@@ -63,8 +62,6 @@ MUTANTS: tuple[tuple[Mutant, str, int], ...] = (
 )
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutant", "complaint", "first"),
     [pytest.param(*row, id=row[0].__name__) for row in MUTANTS],

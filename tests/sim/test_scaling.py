@@ -5,7 +5,6 @@ import pytest
 from chaos.sim.scaling import SCENARIOS, play
 
 
-@pytest.mark.slow
 def test_idle_workers_leave_soon_and_busy_ones_finish() -> None:
     assert [told for told, holds in play("idle") if not holds] == []
 

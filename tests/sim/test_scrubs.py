@@ -34,8 +34,6 @@ from quorate.errors import ResultTimeout
 from quorate.testing.simulation.process_task_tracking import SimulatedProcess
 from quorate.testing.simulation.worker import SimulatedWorker
 
-pytestmark = pytest.mark.slow
-
 HEAVY = ("writing a snapshot", "clearing the history file", "rewriting scratch files")
 
 

@@ -17,7 +17,6 @@ SEEDS = int(os.environ.get("SEEDS", "2"))
 MINUTES = 1.0
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
 def test_nothing_is_lost_or_done_twice(seed: int) -> None:
     """A seed's history changes as the simulation grows, so the bugs that seeds have found have
@@ -29,7 +28,6 @@ def test_nothing_is_lost_or_done_twice(seed: int) -> None:
     )
 
 
-@pytest.mark.slow
 def test_each_occurrence_runs_once_or_is_recorded_as_omitted() -> None:
     """Runs 200 schedules for 15 minutes. `--world times` runs more of them for longer."""
     report = run_seed(3, 15.0, stage=lambda rng: many(rng, 200))
@@ -38,22 +36,18 @@ def test_each_occurrence_runs_once_or_is_recorded_as_omitted() -> None:
     assert report.recorded > 50
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", nightly.first(1, [1, 2, 3, 105, 302]))
 def test_nothing_is_lost_while_all_clocks_are_wrong(seed: int) -> None:
     """The cluster follows the wrong clocks for a while, and then its time is set back."""
     assert run_seed(seed, MINUTES if seed < 100 else 2.0, wanders=True).failures == []
 
 
-@pytest.mark.slow
 def test_clusters_of_one_and_five_nodes_keep_their_invariants() -> None:
     for nodes in (1, 5):
         assert run_seed(1, MINUTES, nodes=nodes).failures == []
 
 
-@pytest.mark.extended
 @pytest.mark.real
-@pytest.mark.slow
 def test_a_seed_is_one_history() -> None:
     """This also holds in another process, whose hash seed orders sets differently."""
     first, other = run_seed(7, 0.2), run_seed(8, 0.2)
@@ -63,8 +57,6 @@ def test_a_seed_is_one_history() -> None:
     assert printed(code) == first.digest
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_a_finished_simulation_leaves_no_node_in_memory() -> None:
     def nodes() -> int:
         gc.collect()

@@ -7,7 +7,6 @@ from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from tests import nightly
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", nightly.first(2, range(1, 5)))
 def test_no_limit_is_exceeded_and_every_job_ends(seed: int) -> None:
     report = run_seed(seed, 0.5, limits=True)
@@ -24,7 +23,6 @@ def test_the_checker_detects_an_exceeded_limit(monkeypatch: pytest.MonkeyPatch) 
     assert any(text in report.failures[0] for text in noticed)
 
 
-@pytest.mark.slow
 def test_the_twin_detects_a_burst_that_is_recorded_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cluster.machine.reducers.limits.assignment_checks.LEVEL_16", COUNT_MAX)
     assert "fast paths" in run_seed(1, 0.5, limits=True).failures[0]

@@ -34,8 +34,6 @@ BEGIN = {
 }
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_mutant_is_found(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:

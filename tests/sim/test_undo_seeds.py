@@ -5,8 +5,6 @@ import pytest
 from chaos.sim.world import run_seed
 from cluster.machine.stored.undo.tables import UndoLog
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_restored_jobs_run_as_if_they_had_never_been_cancelled(seed: int) -> None:

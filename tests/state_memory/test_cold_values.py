@@ -113,8 +113,6 @@ class Replicas:
         return resident(self.state)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [LEVEL_12, HIGHEST_LEVEL])
 @pytest.mark.parametrize("as_rows", [True, False])
 async def test_jobs_stay_on_disk_through_failures_replays_and_undo(
@@ -234,7 +232,6 @@ async def test_an_attempt_that_ends_during_a_write_is_kept(tmp_path: Path) -> No
     assert not await replicas.settle()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("as_rows", [True, False])
 async def test_a_few_survivors_do_not_hold_the_space_of_the_rest(
     tmp_path: Path, as_rows: bool
@@ -284,8 +281,6 @@ async def test_values_wait_in_memory_while_the_disk_is_full(
     assert not await replicas.settle()
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_a_snapshot_loads_without_holding_its_payloads(tmp_path: Path) -> None:
     replicas = Replicas(tmp_path)
     replicas.submit(6_000, as_rows=True, size=10_000)

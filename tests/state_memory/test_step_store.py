@@ -175,8 +175,6 @@ async def test_cancelled_functions_come_back_with_their_results_as_far_as_undo_h
     assert all(row.records == saved[job_id] for job_id, row in back.items())
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("action", ["cancel", "replay", "purge"])
 async def test_many_small_step_results_fill_several_undo_pages(tmp_path: Path, action: str) -> None:
     """A page is encoded in memory, and one page for all functions could exceed its limit."""

@@ -55,8 +55,6 @@ def backlog(jobs: int) -> State:
     return state
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("spills", [False, True])
 def test_the_estimates_are_within_a_fifth_of_the_real_sizes(spills: bool, tmp_path: Path) -> None:
     spiller = Spiller(tmp_path)
@@ -75,7 +73,6 @@ def test_the_estimates_are_within_a_fifth_of_the_real_sizes(spills: bool, tmp_pa
     assert sum(size.snapshot for size in sizes) == pytest.approx(written, rel=0.2)
 
 
-@pytest.mark.slow
 def test_pages_of_keys_leave_memory_and_are_still_found(tmp_path: Path) -> None:
     state = backlog(1_024)
     holders = {key: record.job_id for key, record in state.tables.uniques.items()}
@@ -85,7 +82,6 @@ def test_pages_of_keys_leave_memory_and_are_still_found(tmp_path: Path) -> None:
     assert {key: state.tables.uniques[key].job_id for key in holders} == holders
 
 
-@pytest.mark.slow
 def test_a_sample_finds_the_size_of_each_queue() -> None:
     state = backlog(8_000)
     run(state, c.SubmitJobs([c.JobGroup(JobSpec("t", "small"), [b"{}"])]))
@@ -167,7 +163,6 @@ def test_expired_jobs_move_to_disk_although_no_command_has_their_size(tmp_path: 
     assert len(state.tables.dead) == 1_000 and spiller.live_bytes
 
 
-@pytest.mark.slow
 def test_the_charge_covers_jobs_with_keys_that_fail(tmp_path: Path) -> None:
     state, spiller, ids = State(), Spiller(tmp_path), [*range(1, 2_001)]
 
@@ -205,7 +200,6 @@ def test_a_plain_job_is_charged_only_for_a_time_limit(
     assert charge / len(payloads) == pytest.approx(bytes_per_job, abs=2)
 
 
-@pytest.mark.extended
 @pytest.mark.real
 def test_readers_write_the_same_snapshot() -> None:
     state = backlog(2_500)
@@ -216,7 +210,6 @@ def test_readers_write_the_same_snapshot() -> None:
     assert [*snapshot.dump(loaded)] == [*snapshot.dump(snapshot.load(snapshot.dump(state)))]
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(("allowance", "readers"), [(1, (30, 30)), (1 << 40, (3, 1))])
 def test_a_reader_ends_when_it_has_copied_its_allowance(

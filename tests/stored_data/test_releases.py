@@ -34,7 +34,6 @@ def test_every_release_has_an_archive() -> None:
     assert set(RELEASES.values()) <= {ARCHIVES[name].commit for name in SHOPS}
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("name", SHOPS)
 async def test_the_data_folders_open_and_continue(name: str, ending: str, tmp_path: Path) -> None:
@@ -45,7 +44,6 @@ async def test_the_data_folders_open_and_continue(name: str, ending: str, tmp_pa
             await assert_work_continues(cluster)
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("name", SHOPS)
 async def test_the_backup_is_restored_and_continues(name: str, ending: str, tmp_path: Path) -> None:

@@ -88,7 +88,7 @@ async def test_the_plan_names_what_will_stop_and_what_has_no_owner(
     assert ledger.effects == []
 
 
-@pytest.mark.parametrize("raises_level", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("raises_level", [False, True])
 async def test_the_work_continues_or_stops_before_an_effect(
     raises_level: bool, tmp_path: Path
 ) -> None:

@@ -228,7 +228,6 @@ def test_agreement_finds_the_time_of_a_majority(
     assert agreement(own, ClockVotes(others, voters, own_votes), 10) == expected
 
 
-@pytest.mark.slow
 @given(
     st.lists(st.integers(-30, 30), max_size=4),
     st.integers(-30, 30),
@@ -244,7 +243,6 @@ def test_an_agreement_is_near_more_than_half_of_the_voters(
         assert 2 * sum(abs(clock - shared) <= 10 for clock in clocks) > voters
 
 
-@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 5_000), st.integers(-HOUR_MS, HOUR_MS)), max_size=30))
 def test_without_peers_no_reading_moves_time_by_more_than_the_bound(
     steps: list[tuple[int, int]],

@@ -106,8 +106,6 @@ def settle(machines: list[Machine]) -> None:
         machine.consults()
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     "seed", [*range(20), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(20, 60))]
 )

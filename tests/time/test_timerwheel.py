@@ -111,7 +111,6 @@ WheelAgainstList.TestCase.settings = settings(
 TestWheelAgainstList = WheelAgainstList.TestCase
 
 
-@pytest.mark.slow
 @given(st.lists(distances_ms, max_size=60), st.lists(st.integers(0, 2 * DAY_MS), max_size=30))
 @settings(max_examples=nightly.size(60, 150), deadline=None)
 def test_nothing_is_early_and_nothing_is_late(dues: list[int], steps: list[int]) -> None:

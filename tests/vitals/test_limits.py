@@ -302,7 +302,6 @@ def test_too_few_files_for_what_is_expected_is_said_with_the_fix(
     assert "1024 files" in line and "connections_expected" in line and "3128" in line
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @in_own_process  # The threads and the garbage of other tests close files at any time.
 def test_open_file_descriptors_are_counted(tmp_path: Path) -> None:

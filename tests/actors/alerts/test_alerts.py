@@ -100,7 +100,6 @@ async def test_a_permanently_failed_undo_is_an_incident_until_its_dead_letter_is
         assert (await people.next())["type"] == "alert.over"
 
 
-@pytest.mark.slow
 async def test_simultaneous_incidents_share_one_message(tmp_path: Path) -> None:
     async with receiver() as (people, place), cluster(tmp_path) as client:
         await client.channels.set("ops", "webhook", url=f"{place}hook")

@@ -85,7 +85,6 @@ def test_the_baseline_counts_each_hour_once_and_omits_the_anomaly(tmp_path: Path
     assert found["task", "t"] == found[TENANT_TASK, "red.t"] == found["queue", "red.q"]
 
 
-@pytest.mark.slow
 async def test_a_node_alerts_on_a_slow_task_and_a_failing_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

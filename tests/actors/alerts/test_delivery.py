@@ -183,7 +183,6 @@ async def warnings(client: Client) -> list[str]:
     return list((await client.transport.json("GET", "/v1/cluster"))["warnings"])
 
 
-@pytest.mark.slow
 async def test_a_broken_channel_is_reported_in_its_state_and_the_warnings() -> None:
     hook = Hook()
     async with receiving(hook=hook) as place, cluster() as client:
@@ -249,7 +248,6 @@ async def test_notifications_queued_behind_a_failed_one_are_deferred(
     assert seen == [1, 6, 7]
 
 
-@pytest.mark.slow
 async def test_secrets_that_a_receiver_echoes_are_redacted() -> None:
     """Many users can read a channel's error, even without an API key."""
     hook = Hook()

@@ -206,7 +206,6 @@ async def test_three_nodes_escalate_once_while_the_leader_changes(
         assert len(incident.job_ids) == len(ids) == 3
 
 
-@pytest.mark.slow
 async def test_bad_input_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.05)
     async with local_node(tmp_path) as url, Client(url) as client:

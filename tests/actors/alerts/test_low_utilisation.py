@@ -2,12 +2,9 @@
 
 import asyncio
 
-import pytest
-
 from tests.quorate.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 
 async def test_it_fires_after_a_lull_and_ends_under_load(site: Site) -> None:

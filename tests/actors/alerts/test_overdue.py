@@ -15,8 +15,6 @@ from quorate.node import Node, Settings
 from quorate.testing import free_port, simulated
 from quorate.wire.problems import ProblemView
 
-pytestmark = pytest.mark.slow
-
 HANGING_S = 3_000
 
 

@@ -59,8 +59,6 @@ async def test_a_full_worker_holds_up_nobody() -> None:
     await rig.resign()
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @virtual
 async def test_with_a_backlog_most_jobs_still_find_their_worker() -> None:
     rig, sinks = await sticky(4, 2)
@@ -161,7 +159,6 @@ async def test_only_the_keys_of_a_departed_worker_move() -> None:
     await rig.resign()
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(5))
 def test_no_slot_stays_free_while_a_job_may_start(seed: int) -> None:
     """Jobs arrive and complete in random order. The key c1 is limited to two running jobs."""

@@ -116,7 +116,6 @@ def test_no_worker_is_picked_without_a_matching_offer_and_credit() -> None:
     assert pick(capacity, "mail", "work") is anywhere
 
 
-@pytest.mark.matrix(7)
 @pytest.mark.parametrize("seed", range(20))
 def test_the_worker_with_most_credit_is_found_after_random_changes(seed: int) -> None:
     rng = random.Random(seed)
@@ -183,7 +182,6 @@ async def test_a_leader_that_resigned_has_nobody_to_give_jobs_to() -> None:
     assert pick(rig.registry.capacity, "default", "work") is None
 
 
-@pytest.mark.slow
 @virtual
 async def test_a_pass_costs_the_same_however_many_workers_are_idle() -> None:
     async def cost(idle: int) -> tuple[int, int]:
@@ -232,7 +230,6 @@ async def test_a_pass_costs_the_same_however_many_queues_wait() -> None:
     assert await cost(20) == await cost(400)
 
 
-@pytest.mark.slow
 @virtual
 async def test_a_job_costs_the_same_however_many_workers_have_a_queue_of_their_own() -> None:
     """Half of the workers are idle. The others are busy and have a job waiting in their queue."""

@@ -104,7 +104,6 @@ async def test_raising_a_rate_limit_releases_waiting_jobs(subject: tuple[str, ..
     await rig.resign()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", nightly.first(2, range(6)))
 @virtual
 async def test_every_job_runs_and_no_limit_is_exceeded(seed: int) -> None:

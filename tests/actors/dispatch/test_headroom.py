@@ -61,7 +61,6 @@ class View:
         return [self.room.for_lane(LANE), self.room.for_lane(LANE, is_entered=True), *kinds]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(40))
 def test_reserving_jobs_together_equals_reserving_them_one_by_one(seed: int) -> None:
     rng = random.Random(seed)

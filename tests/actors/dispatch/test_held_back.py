@@ -18,8 +18,6 @@ SLOTS = 20
 OUTAGE_S = 600
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["task", "key"])
 @virtual
 async def test_a_breaker_only_probes_during_an_outage(kind: str) -> None:

@@ -10,8 +10,6 @@ from cluster.machine.commands import CancelJobs, SetLimit
 from cluster.machine.stored.limits.tables.limits import rate_of
 from cluster.machine.stored.queues.commands import SetControl
 
-pytestmark = pytest.mark.slow
-
 API = SetLimit("key", "api", concurrency=1)
 DB = SetLimit("key", "db", concurrency=1)
 HOUR_S = 3_600

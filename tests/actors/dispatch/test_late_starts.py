@@ -11,7 +11,6 @@ from cluster.machine.stored.limits.tables.limits import rate_of
 from cluster.machine.stored.queues.commands import SetControl
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "subject",
     [("queue", "default"), ("task", "work"), ("key", "customer"), ("key", "customer", "a")],

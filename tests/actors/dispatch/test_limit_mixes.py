@@ -19,7 +19,6 @@ def checked(seed: int) -> Mix:
     return mix
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("seed", [7, 20, 22, 29, 36, 47, 95, 98, 99])
 def test_no_urgent_job_starves(seed: int) -> None:
     checked(seed)

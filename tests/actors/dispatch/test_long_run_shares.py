@@ -13,9 +13,6 @@ from cluster.actors.dispatch.worker_resources import WorkerResources
 from cluster.machine.commands import SetLimit
 from cluster.machine.stored.limits.tables.limits import rate_of
 
-pytestmark = pytest.mark.slow
-
-
 FAIR = SetLimit("queue", "default", fair_by="customer")
 
 

@@ -159,7 +159,6 @@ async def test_a_due_countdown_precedes_later_tasks_of_any_priority() -> None:
 # -- costs -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("requirement", REQUIREMENTS)
 @pytest.mark.parametrize("what", SHAPES)
 @virtual
@@ -177,7 +176,6 @@ async def test_a_job_costs_the_same_at_ten_times_the_size(what: str, requirement
     assert counts[1] < 1.3 * counts[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_sticky", [True, False])
 @virtual
 async def test_a_large_backlog_is_assigned_in_short_passes(is_sticky: bool) -> None:
@@ -204,7 +202,6 @@ async def test_a_large_backlog_is_assigned_in_short_passes(is_sticky: bool) -> N
     assert rig.dispatcher.assigned_total == 1_000
 
 
-@pytest.mark.slow
 @virtual
 async def test_a_fair_queue_takes_little_memory_for_each_task_of_a_customer() -> None:
     count, sizes = 3_000, Counter[str]()

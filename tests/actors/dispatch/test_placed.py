@@ -162,7 +162,6 @@ async def test_no_worker_is_reserved_for_a_queue_at_its_limit() -> None:
 EU = Wants(requires=(("zone", "eu"),))
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("slots", [1, 4])
 @pytest.mark.parametrize("sticky_by", ["", "customer"])
 @pytest.mark.parametrize("wants", [EU, gpus(1), Wants(prefers=(("zone", "eu"),))])

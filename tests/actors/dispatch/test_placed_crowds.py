@@ -116,8 +116,6 @@ class Story:
         await self.rig.proposer.propose(CancelJobs(self.rng.sample(ids, min(len(ids), 3))))
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("seed", range(12))
 def test_no_job_waits_while_a_matching_worker_is_free(
     seed: int, monkeypatch: pytest.MonkeyPatch

@@ -187,7 +187,6 @@ async def _lost_s(label: dict[str, str]) -> float:
     return lost_s
 
 
-@pytest.mark.slow
 def test_labelling_preemptible_workers_halves_the_lost_work() -> None:
     lost_s = []
     for label in ({}, {"preemptible": "true"}):

@@ -103,7 +103,6 @@ async def all_ended(rig: Rig) -> None:
     raise AssertionError(f"{len(rig.raft.state.tables.jobs)} jobs never end")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [1, 3])
 @pytest.mark.parametrize("runs_s", nightly.first(2, [0.5, 30.0, 300.0]))
 @pytest.mark.parametrize("kills_after_s", [0.0, 1.0, 12.0])
@@ -123,7 +122,6 @@ async def test_only_the_poison_job_becomes_a_dead_letter(
     assert sum(host.deaths for host in machines) <= RETRIES + LOSSES_MAX
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [1, 3])
 @virtual
 async def test_ten_poison_jobs_in_steady_traffic_fail_no_other_job(hosts: int) -> None:
@@ -151,7 +149,6 @@ async def test_jobs_that_crash_on_every_second_attempt_cause_no_dead_letters() -
     assert machines[0].deaths <= LOSSES_MAX
 
 
-@pytest.mark.slow
 @virtual
 async def test_a_machine_that_crashes_every_minute_fails_no_job() -> None:
     """No job causes the crashes, and there is more work than fits between two of them."""
@@ -166,7 +163,6 @@ async def test_a_machine_that_crashes_every_minute_fails_no_job() -> None:
     assert rig.raft.state.totals.completed == 5 * SLOTS
 
 
-@pytest.mark.slow
 @virtual
 async def test_a_job_that_runs_longer_than_any_worker_lives_still_ends() -> None:
     rig, machines = await cluster(1, {"good": 90.0}, lambda name, _: None)
@@ -180,7 +176,6 @@ async def test_a_job_that_runs_longer_than_any_worker_lives_still_ends() -> None
     assert not len(rig.raft.state.tables.jobs)
 
 
-@pytest.mark.slow
 @virtual
 async def test_no_job_is_blamed_for_workers_that_crash_together() -> None:
     """Each job runs alone on its machine, and all machines repeatedly crash at the same time."""
@@ -245,7 +240,6 @@ async def test_quarantine_ends_soon_if_the_crashes_have_another_cause() -> None:
     assert running(rig) == SLOTS
 
 
-@pytest.mark.slow
 @virtual
 async def test_clearing_other_suspects_does_not_clear_the_poison_job() -> None:
     """The poison job still starts alone after the rest of its group has proved harmless."""

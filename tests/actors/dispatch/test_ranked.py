@@ -96,7 +96,6 @@ def test_turning_aging_and_deadline_order_off_restores_the_usual_order() -> None
     assert node.take() == [1, 2, 3, 4]
 
 
-@pytest.mark.matrix(4)
 @pytest.mark.parametrize("seed", range(20))
 def test_every_job_is_there_once_and_in_its_order(seed: int) -> None:
     rng, node = random.Random(seed), Node()
@@ -140,7 +139,6 @@ def test_cancelled_jobs_do_not_count_as_jobs_ahead(key: str) -> None:
     assert node.ready.jobs_ahead(node.state.tables.jobs[62]) == 19 + 29
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rules", [{"aging_ms": 5 * MINUTE_MS}, {"by_deadline": True}])
 def test_jobs_ahead_is_exact_in_a_long_queue(rules: dict[str, Any]) -> None:
     node = Node()

@@ -231,7 +231,6 @@ def test_cancelled_rows_behind_a_waiting_head_are_not_kept(node: Node) -> None:
     assert node.take_ids() == [1]
 
 
-@pytest.mark.slow
 def test_empty_lanes_are_pruned_when_there_are_many(node: Node) -> None:
     for number in range(1_500):
         node.submit(1, name=f"once-{number}")
@@ -276,8 +275,6 @@ steps = st.lists(
 )  # fmt: skip
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("block_jobs_min", [blocks.BLOCK_JOBS_MIN, 2])
 @settings(
     max_examples=200,
@@ -423,7 +420,6 @@ def test_jobs_ahead_counts_only_jobs_that_still_wait(node: Node) -> None:
     assert node.ready.jobs_ahead(newest) == 14 + 27
 
 
-@pytest.mark.slow
 def test_thousands_of_jobs_of_different_queues_are_enqueued_over_several_rounds() -> None:
     node, count = Node(), 7 * MIXED_AT_ONCE
     groups = [c.JobGroup(JobSpec("mail", f"q{n}"), [b""]) for n in range(count)]
@@ -442,7 +438,6 @@ def test_thousands_of_jobs_of_different_queues_are_enqueued_over_several_rounds(
     assert rounds > 1 and ready.room_for_new(JobSpec("mail", "new"))
 
 
-@pytest.mark.slow
 def test_the_jobs_of_a_removed_worker_are_requeued_in_portions() -> None:
     node, count = Node(), 2 * PLAIN_AT_ONCE + 1
     node.submit(count)

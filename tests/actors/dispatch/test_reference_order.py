@@ -27,21 +27,17 @@ def check(seeds: range, has_fast_paths: bool) -> None:
     assert bool(verdicts["at submission"]) == has_fast_paths
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("first", range(0, 50, 5))
 def test_jobs_start_in_an_order_that_the_reference_allows(first: int, has_fast_paths: bool) -> None:
     check(range(first, first + 5), has_fast_paths)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("first", range(0, 20, 4))
 def test_jobs_get_a_shared_limit_in_the_reference_order(first: int, has_fast_paths: bool) -> None:
     for seed in range(first, first + 4):
         assert run_history(seed, has_fast_paths=has_fast_paths, kind=ContendedHistory)
 
 
-@pytest.mark.slow
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "event"), [(RatedHistory, "kept"), (ReservingHistory, "reserved")]
 )

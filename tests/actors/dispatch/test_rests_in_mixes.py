@@ -45,7 +45,6 @@ class MixWithBrokenWorkers(Mix):
         await registry.fail(worker_id, [AttemptError(job_id, attempt, "OSError", "")])
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_limits_hold_and_work_goes_on() -> None:
     probes = 0

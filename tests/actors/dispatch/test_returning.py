@@ -99,7 +99,6 @@ def test_undo_shifts_the_due_time_and_a_relative_expiry_by_the_same_amount() -> 
     assert job.run_at_ms < node.now_ms
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("seed", [1, 2, 4, 21, 31])
 @pytest.mark.parametrize("settings", SETTINGS)
 def test_no_job_passes_an_older_one_of_its_customer(settings: str, seed: int) -> None:
@@ -143,7 +142,6 @@ def test_no_job_passes_an_older_one_of_its_customer(settings: str, seed: int) ->
     )
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(10))
 def test_jobs_with_one_deadline_start_in_order_when_their_ranges_overlap(seed: int) -> None:
     """An undo returns jobs into the middle of their batch, or around other jobs of it."""

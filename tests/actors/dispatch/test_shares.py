@@ -45,8 +45,6 @@ async def test_a_late_key_does_not_wait_for_the_backlog_of_another() -> None:
     await rig.resign()
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @virtual
 async def test_running_time_counts_and_weights_are_kept() -> None:
     """a has three times the share of b, and c has jobs that take four times as long."""
@@ -76,7 +74,6 @@ def test_an_idle_key_saves_up_no_share() -> None:
     assert shares.burst_size(("b", 5), shares.virtual_time(("a", 5)), 1) <= 2
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(20))
 def test_jobs_that_end_together_are_charged_as_if_they_ended_one_by_one(seed: int) -> None:
     rng, together, apart = random.Random(seed), FairShares(), FairShares()
@@ -102,7 +99,6 @@ def test_jobs_that_end_together_are_charged_as_if_they_ended_one_by_one(seed: in
             )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("weight", "wanted"), [(0, 30), (4, 60)])
 @virtual
 async def test_tenants_share_workers(weight: int, wanted: int) -> None:

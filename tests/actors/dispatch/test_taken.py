@@ -128,8 +128,6 @@ def play(seed: int) -> tuple[Any, int]:
     return found[0]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_dispatch_from_blocks_matches_dispatch_from_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cluster.epoch_opening.token_hex", lambda size: "00" * size)
     together, seeds = 0, nightly.size(20, 60)

@@ -13,7 +13,6 @@ from cluster.machine.stored.jobs.commands import KeyJobs
 from cluster.machine.stored.jobs.rows import JobKey, JobSpec, KeySet
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
 @virtual
 async def test_a_queue_gets_running_time_in_proportion_to_its_weight(is_keyed: bool) -> None:

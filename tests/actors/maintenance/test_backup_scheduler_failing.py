@@ -196,7 +196,6 @@ async def test_a_new_folder_that_cannot_be_written_refuses_the_start(tmp_path: P
         await node_with(data, place).start()
 
 
-@pytest.mark.slow
 async def test_an_unavailable_known_folder_does_not_prevent_a_restart(tmp_path: Path) -> None:
     data, folder = tmp_path / "data", tmp_path / "backups"
     async with node_with(data, folder) as node:
@@ -225,7 +224,6 @@ async def test_a_folder_that_hangs_at_the_first_start_is_named(
         goes_on.set()
 
 
-@pytest.mark.slow
 async def test_backup_failures_appear_in_the_status_and_the_metrics(tmp_path: Path) -> None:
     import aiohttp
 

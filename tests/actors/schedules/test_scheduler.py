@@ -160,7 +160,6 @@ async def test_due_schedules_of_one_moment_share_entries() -> None:
     assert len(rig.log.entries) - before < 20
 
 
-@pytest.mark.slow
 @virtual
 async def test_a_burst_is_launched_in_portions() -> None:
     rig = await leading()
@@ -196,7 +195,6 @@ async def test_a_portion_that_is_refused_half_way_is_launched_once() -> None:
     assert [fired(rig, f"s{number}") for number in range(30)] == [[first_ms]] * 30
 
 
-@pytest.mark.slow
 @virtual
 async def test_a_schedule_that_missed_a_month_does_not_delay_others() -> None:
     rig = await leading()

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from typing import Any, get_args
 
 import msgspec
-import pytest
 
 from cluster.actors.payloads.command_encryption import _SEAL_METHODS
 from cluster.actors.payloads.encryption_envelopes import TenantCipher, decrypt_envelopes
@@ -55,7 +54,6 @@ def fields(kind: Any, seen: set[type]) -> Iterator[str]:
             yield from fields(inner, seen)
 
 
-@pytest.mark.slow
 def test_every_command_with_job_data_has_a_seal_method() -> None:
     saying = {
         command

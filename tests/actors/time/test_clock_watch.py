@@ -206,7 +206,6 @@ async def test_clocks_that_jump_together_are_not_followed_at_once_and_followed_b
     await rig.stop()
 
 
-@pytest.mark.slow
 @virtual
 async def test_nodes_on_one_host_count_as_one_clock() -> None:
     rig = Rig()
@@ -340,7 +339,6 @@ async def test_a_node_that_leads_no_more_while_it_waits_opens_no_epoch() -> None
 # Replicated time, releases.
 
 
-@pytest.mark.slow
 @virtual
 async def test_replicated_time_ahead_of_the_clock_is_a_warning_until_the_clock_catches_up(
     caplog: pytest.LogCaptureFixture,

@@ -60,7 +60,6 @@ def statuses(world: Any) -> Counter[str]:
     return Counter(job.status for job in world.jobs)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("workers", [2, 4, 10])
 async def test_the_healthy_workers_run_the_backlog(
@@ -82,7 +81,6 @@ async def test_the_healthy_workers_run_the_backlog(
     assert statuses(world) == {"completed": 400}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_few_jobs_without_retries_die(seed: int, record_property: Record) -> None:
     app = shop(seed, max_retries=0)
@@ -93,7 +91,6 @@ async def test_few_jobs_without_retries_die(seed: int, record_property: Record) 
     assert statuses(world)["failed"] <= 25
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(1, sorted(range(50), key=lambda seed: seed != 1)))
 async def test_a_worker_breaks_while_it_runs_jobs(seed: int) -> None:
     app = shop(seed, good_jobs=16)
@@ -103,7 +100,6 @@ async def test_a_worker_breaks_while_it_runs_jobs(seed: int) -> None:
     assert statuses(world) == {"completed": 200}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(1, range(10)))
 @pytest.mark.parametrize("trouble", first(1, ["outage", "bad_inputs", "recovery"]))
 async def test_a_worker_breaks_after_earlier_failures(seed: int, trouble: str) -> None:
@@ -131,7 +127,6 @@ async def test_a_worker_breaks_after_earlier_failures(seed: int, trouble: str) -
     assert statuses(world)["completed"] == 400 - len(bad_inputs)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_a_steady_load(seed: int) -> None:
     app, rng = shop(seed), Random(seed)
@@ -143,7 +138,6 @@ async def test_a_steady_load(seed: int) -> None:
     assert statuses(world) == {"completed": 400}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_a_worker_fails_one_of_its_two_tasks(seed: int) -> None:
     app = shop(seed)
@@ -153,7 +147,6 @@ async def test_a_worker_fails_one_of_its_two_tasks(seed: int) -> None:
     assert statuses(world) == {"completed": 400}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(1, range(10)))
 async def test_three_of_four_workers_are_broken(seed: int) -> None:
     app = shop(seed, broken=3)
@@ -163,7 +156,6 @@ async def test_three_of_four_workers_are_broken(seed: int) -> None:
     assert statuses(world) == {"completed": 400}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(1, range(10)))
 async def test_a_new_leader_learns_the_rest_again(seed: int) -> None:
     app = shop(seed)
@@ -175,7 +167,6 @@ async def test_a_new_leader_learns_the_rest_again(seed: int) -> None:
     assert statuses(world) == {"completed": 400}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(1, range(10)))
 async def test_a_rare_task_leaves_the_largest_worker(seed: int) -> None:
     app = shop(seed)
@@ -194,7 +185,6 @@ async def test_a_rare_task_leaves_the_largest_worker(seed: int) -> None:
     assert {job.attempt for job in world.jobs} == {1, 2}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize("seconds", [0, 100])
 async def test_a_batch_call_counts_once(tmp_path: Path, protocol: str, seconds: float) -> None:
@@ -278,7 +268,6 @@ def backlog_and_others(tasks: int) -> list[tuple[int, bool]]:
     return [(0, False)] * 150 + [(1 + number % tasks, False) for number in range(30)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("tasks", "interval"), [(1, 0), (15, 0.5)])
 async def test_a_resting_worker_fails_the_tasks_behind_the_backlog(
     tasks: int, interval: float
@@ -288,7 +277,6 @@ async def test_a_resting_worker_fails_the_tasks_behind_the_backlog(
     assert not outcomes["dead"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("tasks", "interval"), [(15, 0.5), (1, 0)])
 @pytest.mark.parametrize("kind", ["no_retry", "non_retryable", "durable"])
 async def test_only_probes_die_behind_the_backlog(kind: str, tasks: int, interval: float) -> None:
@@ -297,7 +285,6 @@ async def test_only_probes_die_behind_the_backlog(kind: str, tasks: int, interva
     assert outcomes["dead"] <= 4
 
 
-@pytest.mark.slow
 async def test_a_resting_worker_opens_no_breaker_of_another_task() -> None:
     jobs = [(0, False)] * 150 + backlog_and_others(1)
     outcomes, seconds = await run_backlog(0, jobs, ["plain", "breaker"])
@@ -306,7 +293,6 @@ async def test_a_resting_worker_opens_no_breaker_of_another_task() -> None:
     assert seconds < 1.05 * seconds_without_breaker
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["no_retry", "durable"])
 async def test_a_worker_that_fails_one_task_runs_the_jobs_behind_the_backlog(kind: str) -> None:
     """The backlog lasts for 38 seconds, in which four slots can run 76 jobs."""
@@ -316,7 +302,6 @@ async def test_a_worker_that_fails_one_task_runs_the_jobs_behind_the_backlog(kin
     assert not outcomes["dead"]
 
 
-@pytest.mark.slow
 async def test_parents_that_wait_get_their_children_during_a_rest() -> None:
     app = shop(0)
 
@@ -330,7 +315,6 @@ async def test_parents_that_wait_get_their_children_during_a_rest() -> None:
     assert statuses(world) == {"completed": 32}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(2, range(50)))
 async def test_rests_add_no_dead_letters(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The other run has neither rests nor last tries that wait."""

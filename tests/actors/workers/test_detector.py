@@ -234,7 +234,6 @@ async def test_a_cancelled_job_counts_as_stopping_until_the_grace_period_ends() 
     assert sink.events[-1] == ("cancel", [(job_id, 1)])
 
 
-@pytest.mark.slow
 @virtual
 async def test_an_overrunning_cancelled_job_counts_as_stopping_for_a_bounded_time(
     deferred_max_s: int,
@@ -391,7 +390,6 @@ async def keep_alive(rig: Rig, worker_id: int, seconds: float) -> None:
         rig.registry.note_alive(worker_id)
 
 
-@pytest.mark.slow
 @virtual
 async def test_workers_that_fall_silent_together_are_lost_together() -> None:
     rig = await leading()

@@ -12,7 +12,6 @@ from tests.nightly import first
 BASELINE = json.loads(Path(__file__).with_name("healthy_fleets_baseline.json").read_text())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(1, sorted(range(SEEDS), key=lambda seed: seed != 2)))
 @pytest.mark.parametrize("trouble", TROUBLES)
 def test_a_healthy_fleet_keeps_working(

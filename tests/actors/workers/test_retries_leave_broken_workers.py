@@ -19,8 +19,6 @@ from quorate.testing import simulated
 from quorate.testing.simulation.process_task_tracking import PROCESS
 from tests.nightly import first
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("seed", first(2, range(50)))
 @pytest.mark.parametrize("workers", first(1, [4, 2, 10]))

@@ -84,7 +84,6 @@ def allowed(need: RequiredPermission, role: str) -> bool:
     )
 
 
-@pytest.mark.slow
 async def test_every_route_refuses_the_roles_that_the_table_does_not_allow(
     closed: tuple[Api, dict[str, str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,7 +127,6 @@ async def test_allowed_roles_are_accepted_and_a_viewer_changes_nothing(
             assert answer.status not in (401, 403), (name, answer)
 
 
-@pytest.mark.slow
 async def test_the_openapi_document_lists_the_roles_of_a_route(api: Api) -> None:
     document = await api.get("/openapi.json")
     submit = document["paths"]["/v1/jobs"]["post"]

@@ -51,7 +51,6 @@ async def closed(api: Api, issuer: Issuer) -> dict[str, str]:
     return admin
 
 
-@pytest.mark.slow
 async def test_a_setting_lets_more_replicas_share_an_identity(
     api: Api, closed: dict[str, str], issuer: Issuer
 ) -> None:
@@ -62,7 +61,6 @@ async def test_a_setting_lets_more_replicas_share_an_identity(
     assert [each for each in ids if services.raft.state.tables.keys.find(each)] == ids[-25:]
 
 
-@pytest.mark.slow
 async def test_signing_on_again_does_not_reset_the_submission_rate_limit(
     api: Api, closed: dict[str, str], issuer: Issuer
 ) -> None:
@@ -96,7 +94,6 @@ async def test_a_token_is_exchanged_for_a_key_with_the_granted_role(
     assert (entry["action"], entry["by"]) == ("create", f"repo:acme/shop (acme.{made['id']})")
 
 
-@pytest.mark.slow
 async def test_invalid_or_unauthorized_tokens_are_refused(
     api: Api, closed: dict[str, str], issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,7 +182,6 @@ async def test_the_client_secret_is_sent_by_the_method_that_the_issuer_supports(
     await asking.close()
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("said", "scheme"),
     [("https, http", "https"), ("http,https", "http"), ("", "http"), ("x", "http")],
@@ -201,7 +197,6 @@ async def test_the_redirect_uri_has_the_scheme_that_the_browser_used(
     assert ("Secure" in answer.headers["Set-Cookie"]) == (scheme == "https")
 
 
-@pytest.mark.slow
 async def test_a_wrong_issuer_changes_nothing(api: Api, closed: dict[str, str]) -> None:
     asked = {"client_id": "quorate", "grants": GRANTS}
     for issuer, status in [
@@ -217,7 +212,6 @@ async def test_a_wrong_issuer_changes_nothing(api: Api, closed: dict[str, str]) 
     assert (await api("DELETE", "/v1/sign-on/ci", **closed)).status == 404
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.skipif(
     shutil.which("node") is None or not (PROVIDER / "node_modules").is_dir(),

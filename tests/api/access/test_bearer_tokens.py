@@ -93,7 +93,6 @@ async def test_quotas_and_the_audit_log_go_by_issuer_and_subject(
     assert entry["by"].startswith(f"ann at {issuer.url} (token-")
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("admin")
 async def test_invalid_tokens_are_refused(api: Api, issuer: Issuer) -> None:
     def with_header(header: bytes) -> str:
@@ -178,7 +177,6 @@ async def test_a_node_that_is_behind_uses_the_sign_ons_in_its_log(api: Api, issu
         assert (key is not None) == is_valid, command
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("admin")
 @pytest.mark.parametrize(("is_down", "status"), [(False, 401), (True, 502)])
 async def test_unknown_key_ids_cause_one_fetch(
@@ -191,7 +189,6 @@ async def test_unknown_key_ids_cause_one_fetch(
     assert issuer.asked == 2
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("admin")
 async def test_signing_keys_outlast_an_outage_and_follow_a_rotation(
     api: Api, issuer: Issuer
@@ -209,7 +206,6 @@ async def test_signing_keys_outlast_an_outage_and_follow_a_rotation(
     assert await status_with(api, old) == 401
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("admin")
 @pytest.mark.parametrize(("is_down", "status"), [(False, 401), (True, 200)])
 async def test_an_idle_node_asks_before_it_uses_old_signing_keys(
@@ -228,7 +224,6 @@ async def submit_with(url: str, token: str, session: aiohttp.ClientSession) -> i
         return answer.status
 
 
-@pytest.mark.slow
 @simulation(nodes=3)
 async def test_every_node_accepts_a_token_until_it_expires(cluster: ObservedCluster) -> None:
     """The connections stay open, and the leader changes."""
@@ -246,7 +241,6 @@ async def test_every_node_accepts_a_token_until_it_expires(cluster: ObservedClus
         assert [await submit_with(url, token, session) for url in urls] == [401] * 3
 
 
-@pytest.mark.slow
 async def test_a_token_reaches_the_cell_of_its_tenant(tmp_path: Path, issuer: Issuer) -> None:
     key = f"qrt_0_{'ab' * 32}"
     (tmp_path / "admin.key").write_text(key)

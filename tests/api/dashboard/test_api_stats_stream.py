@@ -130,7 +130,6 @@ async def test_series_have_one_value_per_step_and_null_for_unknown_steps(api):
     assert (await api.get("/v1/stats/series/queues"))["queues"]["default"][-1] == 2
 
 
-@pytest.mark.slow
 async def test_a_new_node_fetches_past_series_from_another_node(pair):
     leader, follower = pair
     await leader.submit()

@@ -11,7 +11,6 @@ from quorate.testing import local_node
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.slow,
     pytest.mark.needs_program("chromium"),
     *IN_SHARED_BROWSER,
 ]

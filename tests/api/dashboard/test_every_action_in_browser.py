@@ -21,7 +21,6 @@ from tests.outside.receivers import Hook, receiving
 
 pytestmark = [
     pytest.mark.needs_program("chromium"),
-    pytest.mark.slow,
     pytest.mark.timeout(900),
     *IN_SHARED_BROWSER,
 ]

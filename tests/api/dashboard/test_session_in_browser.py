@@ -72,7 +72,6 @@ async def test_hidden_payloads_and_failed_actions_are_named() -> None:
             await expect(error).to_contain_text("this node does not answerDismiss")
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("forked")
 async def test_a_tenant_signs_in_without_a_leader_and_sees_a_frozen_node(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster, Client(cluster.urls) as anybody:

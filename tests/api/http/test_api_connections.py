@@ -32,7 +32,6 @@ HALVES = {
 }
 
 
-@pytest.mark.matrix(6)
 @pytest.mark.usefixtures("no_pauses")
 @pytest.mark.parametrize("half", HALVES)
 async def test_an_incomplete_request_times_out(
@@ -175,7 +174,6 @@ async def test_a_worker_may_be_silent_between_its_frames(served: Served) -> None
         assert (await worker.receive()).type is not aiohttp.WSMsgType.CLOSED
 
 
-@pytest.mark.matrix(4)
 @pytest.mark.parametrize(
     ("head", "status"),
     [
@@ -199,7 +197,6 @@ async def test_bytes_that_are_not_utf_8_get_a_problem_response(
     assert (answered, problem["status"]) == (status, status)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("large", ["request", "response"])
 async def test_idle_connections_do_not_keep_large_bodies(served: Served, large: str) -> None:
     size, count = 200_000, 10

@@ -73,7 +73,6 @@ async def test_the_default_level_is_leader_except_for_the_cluster_status(pair):
     assert (await follower("GET", "/v1/cluster?consistency=leader")).json["node_id"] == "a"
 
 
-@pytest.mark.slow
 async def test_the_document_names_levels_and_defaults(api):
     paths = (await api.get("/openapi.json"))["paths"]
 
@@ -96,7 +95,6 @@ async def test_writes_and_the_nodes_own_pages_take_no_level(api):
         assert answer.json["errors"][0]["pointer"] == "/consistency"
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("failure", "code"),
     [

@@ -118,7 +118,6 @@ async def doors(tmp_path: Path) -> AsyncIterator[Doors]:
         yield Doors(leader, follower)
 
 
-@pytest.mark.slow
 async def test_the_same_request_gets_the_same_response_on_every_path(doors: Doors) -> None:
     for name, request in REQUESTS.items():
         expected, *others = [await doors.through(door, request) for door in DOORS]

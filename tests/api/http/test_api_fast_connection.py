@@ -174,7 +174,6 @@ ELSEWHERE = {
 }
 
 
-@pytest.mark.matrix(5)
 @pytest.mark.parametrize("case", ELSEWHERE)
 async def test_other_requests_are_handed_to_the_ordinary_server(served: Served, case: str) -> None:
     request, status = ELSEWHERE[case]
@@ -278,7 +277,6 @@ HOST = b"POST /v1/jobs HTTP/1.1\r\nHost: h\r\n"
 BATCH_HOST = b"POST /v1/jobs/batch HTTP/1.1\r\nHost: h\r\n"
 
 
-@pytest.mark.matrix(5)
 @pytest.mark.parametrize(
     ("head", "length"),
     [

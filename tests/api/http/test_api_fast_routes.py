@@ -82,7 +82,6 @@ async def test_keys_and_tenants_apply(served: Served, routes: FastRoutes) -> Non
         assert (await ask_both(served, RECORDS, PUT, refused))[0] == 403
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(("tenant", "headers"), [(None, ()), ("red", ()), ("red", (ORDINARY,))])
 async def test_a_key_for_a_namespace_stays_inside_it(
     served: Served, routes: FastRoutes, tenant: str | None, headers: tuple[str, ...]

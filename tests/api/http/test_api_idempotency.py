@@ -93,7 +93,6 @@ async def test_a_key_lives_no_longer_than_the_cluster_allows(tmp_path):
         assert (await api("POST", "/v1/jobs", T, **ttl)).json["job_id"] == "2"
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     "headers",
     [{"Idempotency_Key": "x" * 256}, {"Idempotency_Key": ""}]

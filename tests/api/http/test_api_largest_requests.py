@@ -30,7 +30,6 @@ from tests.stopped_clock import stopped_clock
 SIZE = 1_000
 
 
-@pytest.mark.slow
 def test_every_route_and_every_frame_has_its_extremes() -> None:
     assert ROWS.keys() == {f"{row.method} {row.path}" for row in TABLE}
     assert FRAMES.keys() == from_worker.KNOWN
@@ -96,7 +95,6 @@ CROWDED = (
 )  # fmt: skip
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_table_scans_do_not_block_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -119,9 +117,7 @@ async def test_table_scans_do_not_block_the_event_loop(
     assert max(found.values()) <= 3_500, found
 
 
-@pytest.mark.extended
 @pytest.mark.real
-@pytest.mark.slow
 async def test_extreme_requests_do_not_block_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,7 +42,6 @@ async def ids_of(api, query, limit=2):
             return found
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("amount")
 async def test_pages_join_live_dead_and_finished_jobs_newest_first(api, node):
     done = await finish(api, 3)
@@ -172,7 +171,6 @@ async def test_bulk_retry_by_filter_takes_dead_letters(api):
     assert await ids_of(api, "status=failed") == [int(other)]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("action", ["cancel", "retry", "status"])
 async def test_bulk_needs_ids_or_a_filter(api, action):
     for body, pointer in (
@@ -278,7 +276,6 @@ async def test_a_partly_applied_bulk_request_is_an_unknown_outcome(api, monkeypa
     assert (refused.status, refused.code) == (503, "overloaded")
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("path", ["/v1/calendars", "/v1/tasks"])
 async def test_names_come_whole_or_in_pages(api, path):
     names = [f"n{i}" for i in range(5)]

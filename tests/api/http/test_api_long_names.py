@@ -14,7 +14,6 @@ NUMBERS = {"job_id": "1", "worker_id": "w1", "workflow_id": "1", "backfill_id": 
            "undo_id": "1"}  # fmt: skip
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("text", ["x" * 129, "x" * 201, "ü" * 201, "%00"])
 async def test_an_invalid_name_causes_no_server_error(api: Api, text: str) -> None:
     answers = {}

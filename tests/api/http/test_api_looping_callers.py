@@ -16,8 +16,6 @@ from cluster.actors.proposals.proposer import TIMER_MIN_S
 from cluster.machine.commands import PauseSchedule, decode_batch
 from cluster.machine.stored.jobs.commands import SubmitEach
 
-pytestmark = pytest.mark.slow
-
 ENTRY_S = 0.002
 THINK_S = [ENTRY_S * share for share in (0.1, 0.3, 0.5, 0.7)]  # one for each looping caller
 KEYS = itertools.count()

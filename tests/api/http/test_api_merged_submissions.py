@@ -167,7 +167,6 @@ async def test_text_in_a_merged_payload_refers_to_no_secret(pair: Pair) -> None:
     assert decrypt_payload(pair.leader.parts, job.payload) == rb'"secret\u003a//stripe"'
 
 
-@pytest.mark.slow
 async def test_each_request_has_the_outcome_of_a_direct_one(pair: Pair) -> None:
     keys = [ADMIN, await pair.cells.key(tenant="red")]
     cases = [(job, key) for job in [*VALID[:3], *UNUSUAL, *VALID[3:]] for key in keys]
@@ -188,7 +187,6 @@ async def test_each_request_has_the_outcome_of_a_direct_one(pair: Pair) -> None:
     assert await pair.cells.must("home", "GET", "/v1/audit") == audit
 
 
-@pytest.mark.slow
 async def test_payloads_are_encrypted_and_keep_their_trace(pair: Pair) -> None:
     red = await pair.cells.key(tenant="red")
     await pair.cells.must("home", "PUT", "/v1/tenants/red/encryption", {})
@@ -201,7 +199,6 @@ async def test_payloads_are_encrypted_and_keep_their_trace(pair: Pair) -> None:
         assert decrypt_payload(pair.leader.parts, stored) == traced
 
 
-@pytest.mark.slow
 async def test_each_request_has_its_own_idempotency_key(pair: Pair) -> None:
     red, blue = await pair.cells.key(tenant="red"), await pair.cells.key(tenant="blue")
     direct = await pair.ask(pair.leader, submission(JOB, red, "old"))
@@ -215,7 +212,6 @@ async def test_each_request_has_its_own_idempotency_key(pair: Pair) -> None:
     assert (mismatch[2]["code"], pair.jobs) == ("idempotency_mismatch", 3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "path", "change", "accepted", "code"),
     [
@@ -240,7 +236,6 @@ async def test_a_change_after_the_followers_check_applies(
     assert (refusals, pair.jobs) == ([code] * (3 - accepted), 5 + accepted)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("defaults", [{"max_retries": 9}, {"metadata": {"team": "a"}}])
 async def test_the_leaders_task_defaults_apply(pair: Pair, defaults: dict[str, Any]) -> None:
     held = await pair.hold([submission(), submission(b'{"name":"t","metadata":{"team":"a"}}')])
@@ -257,7 +252,6 @@ async def test_only_nodes_may_open_the_stream(pair: Pair) -> None:
         assert answer.status == status
 
 
-@pytest.mark.slow
 async def test_jobs_of_another_cell_are_routed(alone: Pair) -> None:
     await alone.cells.add("c2")
     red, blue = await alone.cells.tenant("red", "c2"), await alone.cells.tenant("blue", "home")
@@ -270,7 +264,6 @@ async def test_jobs_of_another_cell_are_routed(alone: Pair) -> None:
     assert (statuses(answers), alone.merged, alone.jobs) == ([201] * 4, 2, 4)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("stage", ["unsent", "in transit", "committed"])
 async def test_a_change_of_leader_submits_each_job_once(
     alone: Pair, stage: str, monkeypatch: pytest.MonkeyPatch
@@ -315,7 +308,6 @@ def set_load(node: Node, load: float) -> None:
     signal.sample()
 
 
-@pytest.mark.slow
 async def test_a_member_of_another_release_forwards_and_is_not_offered(
     any_number_is_many: None, alone: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -342,7 +334,6 @@ async def test_the_signal_needs_both_load_and_many_submissions(
     assert is_on == [False, False, True, True, True, True, False]
 
 
-@pytest.mark.slow
 async def test_waiting_connections_start_the_signal(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -380,7 +371,6 @@ async def test_connections_with_overlapping_handshakes_start_the_signal(
         await until(sampled.is_set)
 
 
-@pytest.mark.slow
 async def test_a_client_follows_the_signal(any_number_is_many: None, pair: Pair) -> None:
     urls = [pair.leader.raft.own_url, pair.member.raft.own_url]
     authority = str(pair.cells.folder / "http_tls_ca")

@@ -95,7 +95,6 @@ async def test_a_job_that_is_not_fetched_yet_can_be_cloned(heir: tuple[Api, Api]
     assert (await new("POST", "/v1/jobs/77/clone")).status == 404
 
 
-@pytest.mark.slow
 async def test_lists_and_dependencies_use_the_history_of_peers(heir: tuple[Api, Api]) -> None:
     old, new = heir
     for path in ("/v1/jobs", "/v1/jobs?status=cancelled", "/v1/jobs?limit=1", "/jobs"):

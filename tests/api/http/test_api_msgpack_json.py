@@ -54,7 +54,6 @@ def test_malformed_messagepack_is_refused(raw: bytes, code: str) -> None:
     assert refused.value.code == code
 
 
-@pytest.mark.slow
 def test_no_step_makes_many_objects() -> None:
     """Converting 8 MiB of nil values in one step would block the event loop for half a second."""
     raw = b"\xdd" + (200_000).to_bytes(4, "big") + b"\xc0" * 200_000

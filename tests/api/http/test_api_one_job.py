@@ -73,7 +73,6 @@ JOBS = [
 ]
 
 
-@pytest.mark.slow
 async def test_a_planned_job_is_the_job_that_the_ordinary_server_creates(served: Served) -> None:
     for job in JOBS:
         found = []
@@ -100,8 +99,6 @@ RARE_OPTIONS = [
 ]  # fmt: skip
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_jobs_with_options_are_those_that_the_ordinary_server_creates(
     served: Served, seed: int
@@ -145,7 +142,6 @@ async def test_jobs_with_options_are_those_that_the_ordinary_server_creates(
     assert served.acceptor.submitted_total > 20
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("tenant", [None, "red"])
 async def test_the_route_for_one_job_answers_as_the_ordinary_server_does(
     served: Served, tenant: str | None
@@ -368,7 +364,6 @@ def key_lives_s(served: Served) -> list[float]:
     return [(each.expires_ms - state.now_ms) / 1000 for each in state.tables.requests.values()]
 
 
-@pytest.mark.matrix(4)
 @pytest.mark.parametrize("more", [(), (ORDINARY,)])
 @pytest.mark.parametrize("jobs", [b'{"name":"t"}', b'{"name":"t"},{"name":"u"}'])
 @pytest.mark.parametrize(("asked", "kept"), [(7, 7), (999_999_999, 86_400)])

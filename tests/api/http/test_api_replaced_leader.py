@@ -79,8 +79,6 @@ def replace(old: Api, new: Api) -> None:
         setattr(raft, stale.__name__, stale)
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("row", by_leader(), ids=name_of)
 async def test_no_route_answers_for_a_leader_that_was_replaced(
     nodes: tuple[Api, Api], row: Endpoint
@@ -92,7 +90,6 @@ async def test_no_route_answers_for_a_leader_that_was_replaced(
     assert int(answer.headers["X-Quorate-Index"]) >= NEW, answer
 
 
-@pytest.mark.slow
 async def test_no_route_answers_without_a_majority(nodes: tuple[Api, Api]) -> None:
     """One leader serves for all routes, because no request changes its state."""
     old, new = nodes
@@ -111,7 +108,6 @@ SCHEDULE = "/v1/schedules/x"
 A, B = NEVER, {**NEVER, "payload": "b"}
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("method", "path", "body", "match", "status", "told"),
     [

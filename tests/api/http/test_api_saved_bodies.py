@@ -16,7 +16,6 @@ def payloads(node):
     return [json.loads(job.payload) for job in node.raft.state.tables.jobs.values()]
 
 
-@pytest.mark.matrix(6)
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
 @pytest.mark.parametrize("text", [LINES, OVER_LINES, PRETTY, LINES.replace("\n", "\r\n")])
 async def test_jobs_are_taken_however_they_were_saved(api, node, encoding, text):
@@ -59,7 +58,6 @@ async def test_an_error_in_the_first_line_does_not_hide_ndjson(api, node, media)
     assert "write one job per line" in answer.json["detail"]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "text",
     [
@@ -134,7 +132,6 @@ async def test_query_parameters_accept_the_same_spellings_as_cli_flags(api, quer
     assert answer["next"][0]["utc"].startswith(first)
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("query", "pointer"),
     [

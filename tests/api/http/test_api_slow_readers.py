@@ -56,7 +56,6 @@ async def slow_reader(port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWr
     return await asyncio.open_connection(sock=narrow, limit=1_024)
 
 
-@pytest.mark.extended
 async def test_slow_readers_of_any_list_cost_a_page_each(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:

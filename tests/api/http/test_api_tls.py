@@ -52,7 +52,6 @@ def write_with(
     return signed.serial_number
 
 
-@pytest.mark.slow
 async def test_the_api_speaks_https_and_takes_a_new_certificate(
     served: Served, tmp_path: Path
 ) -> None:
@@ -114,7 +113,6 @@ def test_mismatched_or_missing_tls_files_are_reported(tmp_path: Path) -> None:
         peer_ssl_context(Settings(http_tls_cert=cert, http_tls_key=key, http_tls_ca=key))
 
 
-@pytest.mark.slow
 async def test_new_connections_to_other_nodes_use_the_current_authorities(
     served: Served, tmp_path: Path
 ) -> None:
@@ -142,7 +140,6 @@ async def test_new_connections_to_other_nodes_use_the_current_authorities(
         assert not await connects_with(old.certificate_pem())
 
 
-@pytest.mark.slow
 async def test_a_node_warns_until_its_expiring_api_certificate_is_replaced(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -197,7 +194,6 @@ def api_certificate(cert: Path, key: Path, ca: Path | None) -> ServerCertificate
     return made
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("used_by", ["the API", "Raft"])
 def test_a_certificate_expires_with_its_ca(tmp_path: Path, used_by: str) -> None:
     authority, ca = make_authority(YEAR), tmp_path / "ca.crt"
@@ -216,7 +212,7 @@ def test_a_certificate_expires_with_its_ca(tmp_path: Path, used_by: str) -> None
     assert held.days_left() == pytest.approx(30, abs=0.1)
 
 
-@pytest.mark.parametrize("has_ca", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("has_ca", [False, True])
 def test_an_expired_certificate_does_not_replace_a_valid_one(
     tmp_path: Path, has_ca: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -230,7 +226,6 @@ def test_an_expired_certificate_does_not_replace_a_valid_one(
     assert "certificate has expired" in caplog.text
 
 
-@pytest.mark.slow
 def test_a_certificate_of_another_ca_is_used_once_that_ca_is_trusted(tmp_path: Path) -> None:
     old, new, ca = make_authority(YEAR), make_authority(YEAR), tmp_path / "ca.crt"
     ca.write_bytes(old.certificate_pem())
@@ -241,7 +236,6 @@ def test_a_certificate_of_another_ca_is_used_once_that_ca_is_trusted(tmp_path: P
     assert held.refresh()
 
 
-@pytest.mark.slow
 def test_any_certificate_replaces_one_that_is_untrusted_or_has_expired(tmp_path: Path) -> None:
     trusted, other, ca = make_authority(YEAR), make_authority(YEAR), tmp_path / "ca.crt"
     ca.write_bytes(trusted.certificate_pem())

@@ -254,7 +254,6 @@ async def test_unknown_paths_and_methods_are_problems_too(api):
     assert answer.headers["Allow"] == "POST"
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("path", "body", "choices"),
     [
@@ -434,7 +433,6 @@ def test_huge_unknown_field_names_are_not_kept_in_memory():
     assert kept < 500_000
 
 
-@pytest.mark.slow
 async def test_a_required_query_parameter_is_enforced_and_documented(api):
     refused = await api("GET", "/v1/cluster/history/piece")
     assert (refused.status, refused.code) == (422, "validation")
@@ -463,7 +461,6 @@ async def test_the_document_has_what_generated_clients_need(api):
         assert not any("default" in field for field in kind["properties"].values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/v1/jobs/status", "/v1/jobs/cancel", "/v1/dlq/purge"])
 async def test_thousands_of_unknown_ids_let_others_run(api, path):
     turns = 0

@@ -24,7 +24,6 @@ def test_counting_ends_on_truncated_input(raw: bytes) -> None:
     assert not run_to_end(has_more_items(raw, 10))
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("part", [b"x", b"\\n", b"\\\\"])
 def test_a_long_string_is_scanned_in_steps(part: bytes) -> None:
     raw = b'["' + b"," * 10 + part * (1 << 20) + b'"]'
@@ -46,7 +45,6 @@ CROWDS = [
 ]
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(("raw", "name"), CROWDS, ids=range(len(CROWDS)))
 def test_a_field_with_too_many_items_is_found_without_decoding(
     raw: bytes, name: str | None

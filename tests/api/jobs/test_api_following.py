@@ -2,7 +2,6 @@
 
 from typing import Any
 
-import pytest
 from api_fakes import Api, FakeWorker
 
 from cluster.actors.workers.connection_types import AttemptError
@@ -179,7 +178,6 @@ async def test_a_debounced_job_does_not_expire_while_it_is_deferred(api: Api) ->
     assert await begun(worker) == [(first, b"5")]
 
 
-@pytest.mark.slow
 async def test_a_job_that_has_not_started_gets_the_newest_payload(api: Api) -> None:
     """This holds even if the job is already due and only lacks a worker."""
     first = await index(api, 1)

@@ -166,7 +166,6 @@ async def test_the_type_of_a_named_job_may_be_left_out(api, given, job_type):
     assert (await api("POST", "/jobs", {"name": "n", **given})).json["job_type"] == job_type
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("body", "pointer", "word"),
     [
@@ -186,7 +185,6 @@ async def test_a_job_type_that_contradicts_other_fields_is_refused(api, body, po
     assert word in answer.json["errors"][0]["detail"]
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("change", "pointer"),
     [
@@ -204,7 +202,6 @@ async def test_wrong_lab_jobs_are_pointed_at(api, change, pointer):
     assert (answer.status, answer.code, answer.pointer) == (422, "validation", pointer)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("job_id", ["9", "nope"])
 async def test_a_missing_lab_job_gets_404(api, job_id):
     answer = await api("GET", f"/jobs/{job_id}")

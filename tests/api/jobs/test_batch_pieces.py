@@ -67,7 +67,6 @@ def random_batch(rng: random.Random) -> list[object]:
     return jobs
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(40))
 def test_chunked_and_whole_decoding_agree(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)

@@ -36,7 +36,6 @@ async def source() -> AsyncIterator[PeerHistoryClient]:
     await client.close()
 
 
-@pytest.mark.slow
 async def test_a_node_that_skipped_entries_fetches_what_they_finished(
     pair: tuple[Api, Api], source: PeerHistoryClient
 ) -> None:
@@ -81,8 +80,6 @@ async def has_only_the_job(node: Api, other: Api, source: PeerHistoryClient) -> 
     node.node.lead()
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["fetched", "read", "read before it is written"])
 async def test_neither_node_holds_a_large_journal_in_memory(
     pair: tuple[Api, Api], source: PeerHistoryClient, way: str, monkeypatch: pytest.MonkeyPatch
@@ -112,7 +109,6 @@ async def test_neither_node_holds_a_large_journal_in_memory(
     assert stored == (function if way == "fetched" else None)
 
 
-@pytest.mark.slow
 async def test_earlier_releases_can_decode_a_large_journal_from_a_peer(
     api: Api, source: PeerHistoryClient
 ) -> None:
@@ -125,7 +121,6 @@ async def test_earlier_releases_can_decode_a_large_journal_from_a_peer(
         assert msgpack.decode(zlib.decompress(compressed), type=Function) == function
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("full", ["sender", "receiver"])
 async def test_a_copy_of_a_journal_leaves_the_reserved_disk_space(
     pair: tuple[Api, Api], full: str, monkeypatch: pytest.MonkeyPatch
@@ -145,7 +140,6 @@ async def test_a_copy_of_a_journal_leaves_the_reserved_disk_space(
         await source.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("full", ["sender", "receiver"])
 async def test_steps_that_cannot_be_copied_do_not_look_like_no_steps(
     pair: tuple[Api, Api], full: str, monkeypatch: pytest.MonkeyPatch

@@ -246,8 +246,6 @@ async def test_totals_are_not_shown_before_a_node_that_starts_has_caught_up(api,
     assert b"jobs_scheduled_total 1.0" in (await api("GET", "/metrics")).raw
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_the_document_is_valid_and_complete(api):
     from openapi_spec_validator import validate  # The import takes half a second.
 
@@ -265,7 +263,6 @@ async def test_the_document_is_valid_and_complete(api):
     assert (again.status, again.raw) == (304, b"")
 
 
-@pytest.mark.slow
 async def test_the_document_says_what_the_decoder_enforces(api):
     document = await api.get("/openapi.json")
     job = document["components"]["schemas"]["JobRequest"]
@@ -291,7 +288,6 @@ async def test_the_document_says_what_the_decoder_enforces(api):
     assert "application/x-ndjson" in batch["requestBody"]["content"]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("method", "path", "status", "answers"),
     [
@@ -311,7 +307,6 @@ async def test_the_document_knows_every_success(api, method, path, status, answe
     assert [ref.rpartition("/")[2] for ref in refs] == answers
 
 
-@pytest.mark.slow
 async def test_the_document_knows_the_type_of_every_answer(api):
     paths = (await api.get("/openapi.json"))["paths"]
     for path in ("/metrics", "/docs", "/openapi.json"):

@@ -249,7 +249,6 @@ async def test_the_jobs_that_a_poll_left_behind_return_if_the_worker_stays_busy(
     assert (await api.get(f"/v1/jobs/{JOBS}"))["status"] == "pending"
 
 
-@pytest.mark.slow
 async def test_a_slow_worker_does_not_leave_the_same_jobs_behind_at_every_poll(api: Api) -> None:
     """A job fails if it is released too often in a row."""
     worker, attempts = await register(api), list[int]()

@@ -105,7 +105,6 @@ async def test_a_frame_with_many_results_is_committed_in_parts_and_answered_once
 DEEP = b"[" * 700 + b"]" * 700
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("at_once", [10_000, 1_000])
 @pytest.mark.parametrize("speaks", [["columns"], ["all_reports"]])
 async def test_an_output_that_is_nested_too_deeply_fails_its_job_alone(

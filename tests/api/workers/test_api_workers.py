@@ -159,7 +159,6 @@ async def test_polling_waits_for_the_first_job(api):
     assert [job["job_id"] for job in await waiting] == [job_id]
 
 
-@pytest.mark.slow
 async def test_a_heartbeat_lists_at_most_20000_running_jobs(api):
     worker_id = await enlist(api)
     held = [{"job_id": "1", "attempt": 1}]
@@ -344,7 +343,6 @@ async def test_an_output_beyond_the_limit_is_refused(api, node):
     assert (await api.get(f"/v1/jobs/{job_id}"))["status"] == "running"
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("method", "action"),
     [("GET", ""), ("DELETE", ""), ("POST", "/drain"), ("POST", "/poll"), ("POST", "/heartbeat")],

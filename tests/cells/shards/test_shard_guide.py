@@ -20,7 +20,6 @@ from tests.cells.cell_rig import ADMIN, Cells, running_cells, until
 from tests.cells.sharded_shop import cell_of_job
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
-pytestmark = pytest.mark.slow
 
 PAGE = (Path(__file__).parents[3] / "docs/run/shards.md").read_text(encoding="utf-8")
 (CODE,) = re.findall(r"(?ms)^```python\n(.*?)^```", PAGE)

@@ -12,7 +12,6 @@ from tests.cells import sharded_shop
 from tests.cells.sharded_shop import CUSTOMER, running_shop
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
-pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -393,7 +393,6 @@ def outcome_of(seed: int, cells: int) -> tuple[set[Any], set[Any]]:
     return run.effects, run.refusals
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(each, marks=pytest.mark.nightly) for each in range(1, 300))]
 )
@@ -403,8 +402,6 @@ def test_one_cell_and_four_cells_agree(seed: int) -> None:
     assert refusals and Counter(each[1] for each in effects)["shipped"]
 
 
-@pytest.mark.slow
-@pytest.mark.extended
 def test_the_program_notices_a_node_that_keeps_a_foreign_job(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -413,7 +410,6 @@ def test_the_program_notices_a_node_that_keeps_a_foreign_job(
         outcome_of(0, cells=4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(each, marks=pytest.mark.nightly) for each in range(1, 50))]
 )
@@ -422,8 +418,6 @@ def test_no_keyed_job_slips_between_the_check_and_the_change(seed: int) -> None:
     assert ("changed",) in run.effects
 
 
-@pytest.mark.slow
-@pytest.mark.extended
 def test_the_race_notices_a_cell_that_holds_back_no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(moving_keys, "_require_staying", lambda *_: None)
     with pytest.raises(AssertionError, match="has two jobs"):

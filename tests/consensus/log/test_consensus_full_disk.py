@@ -110,7 +110,6 @@ async def test_an_idle_disk_thread_tries_again_when_a_write_does_not_fit() -> No
     assert errors == []
 
 
-@pytest.mark.matrix(8)
 @pytest.mark.parametrize("room", range(0, 2000, 61))
 def test_a_disk_that_fills_at_any_byte_keeps_every_promise(room: int) -> None:
     """This holds without preallocation too, where a write can stop partway."""

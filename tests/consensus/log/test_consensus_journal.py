@@ -87,7 +87,6 @@ def test_b6_entries_term_and_vote_survive_a_restart(tmp_path: Path) -> None:
     assert again.durable_index == 4
 
 
-@pytest.mark.slow
 def test_a_torn_tail_is_cut_at_every_byte_of_the_last_batch(tmp_path: Path) -> None:
     journal, disk = open_journal(tmp_path / "j")
     journal.setCurrentTerm(1, None)

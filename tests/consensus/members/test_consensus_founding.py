@@ -42,7 +42,6 @@ async def assert_waiting(nodes: list[TestNode], awaited: TestNode) -> None:
         assert awaited_founders(node.consensus) == [awaited.id]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("order", [*permutations(range(3))])
 async def test_a_majority_waits_for_the_last_founder(cluster: Cluster, order: list[int]) -> None:
     early = [await cluster.restart(position) for position in order[:2]]

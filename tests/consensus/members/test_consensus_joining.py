@@ -52,7 +52,6 @@ async def test_a_node_joins_catches_up_and_votes(tmp_path: Path) -> None:
         await is_voter(cluster, node)
 
 
-@pytest.mark.slow
 async def test_a_node_joins_by_snapshot_and_keeps_the_members(tmp_path: Path) -> None:
     small = {"trailing_entries": 5, "segment_bytes": 2000}
     async with running(tmp_path, 3, **small) as cluster:

@@ -74,7 +74,6 @@ async def commit(nodes: list[TestNode], *entries: bytes) -> None:
     await until(lambda: all(node.machine.entries[-1:] == [entries[-1]] for node in nodes))
 
 
-@pytest.mark.slow
 async def test_a_node_left_over_from_the_first_restore_is_refused(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3)
     try:
@@ -119,7 +118,6 @@ async def test_a_node_left_over_from_a_cluster_that_began_anew_is_refused(tmp_pa
         await commit(second, b"unharmed")
 
 
-@pytest.mark.slow
 async def test_a_restored_node_without_an_incarnation_joins_any(tmp_path: Path) -> None:
     async with running(tmp_path, 3) as cluster:
         await stop(cluster, 0, 1, 2)
@@ -135,7 +133,6 @@ async def test_a_restored_node_without_an_incarnation_joins_any(tmp_path: Path) 
         assert len(lives) == 1 and "" not in lives
 
 
-@pytest.mark.slow
 async def test_of_two_competing_incarnations_only_one_goes_on(tmp_path: Path) -> None:
     """Node 0 belongs to the first incarnation, and node 1 is restored again. Node 2 has never met a
     leader, so it can join either."""
@@ -221,8 +218,6 @@ class RestoredNet(Net):
         raise AssertionError("nobody leads")
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [16, 18, 24, 28, 30, 38])
 def test_no_order_of_messages_and_writes_mixes_two_incarnations(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, seed: int

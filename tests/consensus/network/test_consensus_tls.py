@@ -91,7 +91,6 @@ async def test_a_cluster_works_over_tls_with_a_secret_too(tmp_path: Path) -> Non
         await plain.stop()
 
 
-@pytest.mark.extended
 @pytest.mark.real
 def test_a_peer_that_stops_reading_is_noticed_and_at_last_cut_off(authority: Authority) -> None:
     """TLS adds its own buffers, which the limits on unsent data must take into account."""

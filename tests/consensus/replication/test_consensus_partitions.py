@@ -27,8 +27,6 @@ def leaders(net: Net) -> list[NetNode]:
     return [node for node in net.nodes.values() if node.role is Role.LEADER]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 5])
 @guarded_or_not
 def test_c2_a_node_that_was_cut_off_for_a_minute_disturbs_nobody(
@@ -64,7 +62,6 @@ def test_c2_a_node_that_only_the_leader_cannot_reach_deposes_nobody(
     assert len(leaders(net)) == 1
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("cut", ["ac", "ca", "bc", "cb", "ac cb", "ca bc"])
 def test_a_one_way_cut_beside_a_healthy_majority_changes_nothing(make: MakeNet, cut: str) -> None:
     net = make(3)
@@ -114,7 +111,6 @@ def test_c2_check_quorum_a_cut_off_leader_knows_it(make: MakeNet, guarded: bool)
     assert len([node for node in leaders(net) if node is not a]) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cut", ["majority", "halves"])
 def test_five_partitioned_nodes_have_at_most_one_leader_and_heal(make: MakeNet, cut: str) -> None:
     net = make(5)
@@ -218,7 +214,6 @@ def test_a_restarted_voter_does_not_help_against_a_leader_it_forgot(make: MakeNe
     assert (leaders(net), a.term) == ([a], term)
 
 
-@pytest.mark.slow
 def test_a_star_of_five_is_led_by_its_centre(make: MakeNet) -> None:
     """Only c reaches all nodes. The others' repeated pre-votes must not stop c from campaigning."""
     net = make(5)
@@ -239,7 +234,6 @@ def test_a_star_of_five_is_led_by_its_centre(make: MakeNet) -> None:
     assert (leaders(net), net["c"].term) == ([net["c"]], term)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 5])
 def test_links_that_come_and_go_around_followers_change_nothing(make: MakeNet, count: int) -> None:
     """The followers lose their link to the leader in turn, but never a majority at once."""

@@ -62,8 +62,6 @@ class Story:
             net.connect(f"{pair[0]}:1", f"{pair[1]}:1")
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_short_runs_give_the_same_results_as_full_runs(
     seed: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path

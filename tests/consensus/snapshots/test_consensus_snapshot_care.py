@@ -142,7 +142,6 @@ def break_reading(node: TestNode, index: int) -> None:
     store.storage = Unreadable()
 
 
-@pytest.mark.slow
 async def test_a_follower_a_little_behind_needs_no_snapshot(tmp_path: Path) -> None:
     async with running(tmp_path, 3, **{**SMALL, "trailing_entries": 50}) as cluster:
         await cluster.commit(*entries(0, 100))

@@ -71,7 +71,6 @@ async def test_only_the_newest_two_are_kept(tmp_path: Path) -> None:
         assert snapshots_of(node) == taken[:-3:-1]
 
 
-@pytest.mark.slow
 async def test_journal_growth_starts_a_snapshot(tmp_path: Path) -> None:
     async with running(tmp_path, 3, **{**SMALL, "snapshot_journal_bytes": 5000}) as cluster:
         await cluster.commit(*entries(0, 200))
@@ -80,7 +79,6 @@ async def test_journal_growth_starts_a_snapshot(tmp_path: Path) -> None:
         assert await cluster.all_equal() == [*entries(0, 200), b"after"]
 
 
-@pytest.mark.slow
 async def test_no_snapshot_is_taken_while_the_log_is_replayed(tmp_path: Path) -> None:
     """Such a snapshot would cover almost nothing. When a node was killed repeatedly, each restart
     took one at once, reset the growth counter, and left more to replay than the last."""
@@ -100,7 +98,6 @@ async def test_no_snapshot_is_taken_while_the_log_is_replayed(tmp_path: Path) ->
         assert snapshots_of(node)[0] >= last  # type: ignore[operator]
 
 
-@pytest.mark.slow
 async def test_a_follower_behind_the_log_gets_the_snapshot(tmp_path: Path) -> None:
     async with running(tmp_path, 3, **SMALL) as cluster:
         await cluster.commit(*entries(0, 5))
@@ -122,7 +119,6 @@ async def test_a_follower_behind_the_log_gets_the_snapshot(tmp_path: Path) -> No
         assert await cluster.all_equal() == entries(0, 210)
 
 
-@pytest.mark.slow
 async def test_a_follower_that_the_quorum_needs_catches_up_by_snapshot(tmp_path: Path) -> None:
     """With one node down, the other follower is needed for the quorum while it installs (C4)."""
     async with running(tmp_path, 3, **SMALL) as cluster:

@@ -316,8 +316,6 @@ def described(result: list[Any]) -> str:
     return f"{', '.join(notes) or 'does not run'}; {'green' if has_succeeded else 'red'}"
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_the_page_lists_exactly_the_differences_from_airflow(folder: Path) -> None:
     async with local_node() as url, asyncio.timeout(120):
         app = Scheduler(url, name="recipes")

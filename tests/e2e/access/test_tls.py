@@ -57,7 +57,6 @@ async def serves(cluster: LocalCluster, node: NodeChild) -> bool:
     return False
 
 
-@pytest.mark.extended
 async def test_a_node_with_a_certificate_of_another_authority_is_refused(
     tmp_path: Path,
 ) -> None:

@@ -106,7 +106,6 @@ async def test_a_restored_cluster_has_the_backups_jobs_and_schedules(tmp_path: P
         assert await client.jobs.get(ids["last"]) == before["last"]
 
 
-@pytest.mark.slow
 async def test_a_point_in_time_restore_stops_at_the_given_index(tmp_path: Path) -> None:
     backup_folder, store = tmp_path / "shelf", tmp_path / "store"
     keeping = [*FLAGS, "--backup-folder", str(backup_folder), "--backup-every-seconds", "3600"]

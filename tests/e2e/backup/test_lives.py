@@ -48,7 +48,6 @@ async def change(cluster: LocalCluster, payload: str, version: str = "") -> tupl
     return await insist(cluster, "PUT", SCHEDULE, json=body, headers=headers)
 
 
-@pytest.mark.slow
 async def test_old_incarnations_reports_and_nodes_are_refused(tmp_path: Path) -> None:
     backup = tmp_path / "backup.tar"
     async with LocalCluster(tmp_path, flags=FLAGS) as cluster:

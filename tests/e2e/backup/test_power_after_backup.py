@@ -19,7 +19,6 @@ pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180
 JOBS = 20
 
 
-@pytest.mark.slow
 async def test_finished_jobs_and_the_backup_outlive_a_loss_of_power(tmp_path: Path) -> None:
     try:
         recorder()

@@ -20,7 +20,6 @@ def flags() -> list[str]:
     return SHORT_TTL
 
 
-@pytest.mark.slow
 async def test_each_call_is_one_job_and_is_undone_once(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:

@@ -23,7 +23,6 @@ def flags() -> list[str]:
     return SHORT_TTL
 
 
-@pytest.mark.slow
 async def test_only_steps_interrupted_by_a_lost_worker_run_twice(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:

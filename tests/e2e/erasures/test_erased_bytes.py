@@ -17,7 +17,7 @@ from chaos.live.programs import personal_tasks as tasks
 from quorate import Client
 from quorate.errors import JobFailed
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 SPILLING_NODE = Path(tasks.__file__).with_name("spilling_node.py")
 ON_NODES = {

@@ -26,7 +26,6 @@ from tests.e2e.tcp_proxy import FailingProxy
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.slow,
     pytest.mark.counts_work,
     pytest.mark.needs_program("chromium"),
     needs_chromium,

@@ -12,7 +12,6 @@ from chaos.live.processes import ROOT, Child, LocalCluster, free_ports
 pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(120)]
 
 
-@pytest.mark.slow
 async def test_the_demo_passes_all_its_checks(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -72,7 +72,6 @@ async def shell(tmp_path: Path) -> AsyncIterator[Shell]:
         yield Shell(cluster)
 
 
-@pytest.mark.extended
 async def test_jobs_of_the_first_exercises_run(shell: Shell) -> None:
     first = await shell.json(FIRST)
     assert (first["name"], first["status"], first["job_type"]) == (

@@ -16,7 +16,6 @@ pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180
 # snapshot covers the first half, a node that joins gets that snapshot instead of the log.
 
 
-@pytest.mark.slow
 async def test_finished_jobs_survive_snapshots_and_the_death_of_all_nodes(tmp_path: Path) -> None:
     flags = [*FLAGS, "--snapshot-journal-mb", "8"]
     async with LocalCluster(tmp_path, flags=flags) as cluster, Client(cluster.urls) as client:

@@ -39,7 +39,6 @@ def event(number: int) -> tuple[str, bytes, dict[str, str]]:
     return f"events/paid:{number}", body, {"Idempotency-Key": f"event {number}"}
 
 
-@pytest.mark.slow
 async def test_each_webhook_and_event_starts_its_jobs_once(cluster: LocalCluster) -> None:
     for path, body in (
         ("hooks/shop", {"sender": "stripe", "secret": SECRET, "job": {"name": "delivered"}}),

@@ -12,7 +12,7 @@ import pytest
 from chaos.live.processes import ROOT, free_ports
 from quorate import Client
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
 
 async def test_the_watchdog_exits_although_the_pipe_is_full(tmp_path: Path) -> None:

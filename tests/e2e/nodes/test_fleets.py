@@ -39,7 +39,6 @@ async def replace_all(cluster: LocalCluster, *address_lists: list[str]) -> list[
     return cluster.nodes[len(first) :]
 
 
-@pytest.mark.slow
 async def test_workers_and_clients_survive_the_replacement_of_all_their_configured_nodes(
     cluster: LocalCluster, client: Client
 ) -> None:

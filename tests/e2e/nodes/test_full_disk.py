@@ -42,7 +42,6 @@ def fill(path: Path) -> None:
         os.posix_fallocate(file.fileno(), 0, free - (2 << 20))
 
 
-@pytest.mark.slow
 async def test_a_cluster_reports_a_full_disk_and_recovers_with_space(small_disk: Path) -> None:
     async with LocalCluster(small_disk, flags=FLAGS) as cluster:
         filler = small_disk / "filler"

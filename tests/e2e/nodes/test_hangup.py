@@ -16,7 +16,7 @@ import pytest
 from chaos.live.processes import ROOT, free_ports
 from quorate import Client
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
 
 async def logged(process: asyncio.subprocess.Process, text: str) -> str:

@@ -18,7 +18,6 @@ CLIENTS = 4
 
 
 @pytest.mark.counts_work
-@pytest.mark.slow
 async def test_nodes_exit_cleanly_on_sigterm_and_lose_no_job(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -54,7 +53,6 @@ async def test_nodes_exit_cleanly_on_sigterm_and_lose_no_job(
     assert codes == [0, 0, 0]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("flags", [[*FLAGS, "--unready-seconds", "600"]], ids=["unready"])
 async def test_a_stopping_node_is_unready_but_still_serves(cluster: LocalCluster) -> None:
     leader = await cluster.leader()

@@ -22,7 +22,6 @@ async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
         yield running
 
 
-@pytest.mark.slow
 async def test_a_leader_whose_disk_hangs_is_replaced_and_goes_on_answering(
     cluster: LocalCluster, client: Client
 ) -> None:

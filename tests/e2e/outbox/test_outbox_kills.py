@@ -15,7 +15,6 @@ pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(300
 SIZE = Size(transactions=200, rate=0, nodes=1, applications=1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", first(1, ["sqlite", "postgresql"]))
 async def test_each_committed_order_has_its_jobs_once(kind: str, tmp_path: Path) -> None:
     for package in ("sqlalchemy", "aiosqlite" if kind == "sqlite" else "asyncpg"):

@@ -36,7 +36,6 @@ async def all_runs(client: Client, schedule_id: str) -> list[JobView]:
 
 
 @pytest.mark.counts_work
-@pytest.mark.slow
 async def test_the_lifecycle_of_a_schedule_from_preview_to_deletion(
     cluster: LocalCluster, client: Client
 ) -> None:
@@ -112,7 +111,6 @@ async def test_an_overlapping_run_is_skipped(cluster: LocalCluster, client: Clie
     assert (event.reason, event.count >= 1) == ("overlap", True)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("policy", ["cancel_other", "terminate_other"])
 async def test_a_newer_occurrence_stops_the_older_one(
     cluster: LocalCluster, client: Client, policy: Any

@@ -130,7 +130,6 @@ async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield shop
 
 
-@pytest.mark.extended
 @pytest.mark.timeout(400)
 async def test_a_shop_grows_from_two_cells_to_three(shop: Shop) -> None:
     async def is_grown() -> bool:

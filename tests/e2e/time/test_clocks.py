@@ -57,8 +57,6 @@ async def metric(cluster: LocalCluster, node: NodeChild, name: str) -> float:
     return float(line.split()[1])
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("jump_ms", [HOUR_MS, -HOUR_MS], ids=["forward", "back"])
 async def test_a_leader_whose_clock_jumps_is_not_followed(
     cluster: LocalCluster, client: Client, jump_ms: int
@@ -88,7 +86,6 @@ async def test_a_leader_whose_clock_jumps_is_not_followed(
     assert worker.is_running
 
 
-@pytest.mark.extended
 async def test_a_node_that_starts_with_a_wrong_clock_leads_with_the_majoritys_time(
     cluster: LocalCluster, client: Client
 ) -> None:
@@ -107,7 +104,6 @@ async def test_a_node_that_starts_with_a_wrong_clock_leads_with_the_majoritys_ti
     assert await cluster.leader() is wrong
 
 
-@pytest.mark.extended
 async def test_an_operator_can_follow_the_leaders_clock(
     cluster: LocalCluster, client: Client
 ) -> None:
@@ -140,7 +136,6 @@ async def next_run(client: Client) -> datetime:
     return found
 
 
-@pytest.mark.extended
 async def test_clocks_that_are_all_wrong_for_seconds_change_nothing(
     cluster: LocalCluster, client: Client
 ) -> None:
@@ -160,7 +155,6 @@ async def test_clocks_that_are_all_wrong_for_seconds_change_nothing(
     assert (await later.job()).status == "pending"
 
 
-@pytest.mark.extended
 @soon_followed
 async def test_a_cluster_whose_clocks_all_jump_forward_follows_them_after_a_wait(
     cluster: LocalCluster, client: Client
@@ -174,7 +168,6 @@ async def test_a_cluster_whose_clocks_all_jump_forward_follows_them_after_a_wait
         await clock_is(cluster, node, standing="majority")
 
 
-@pytest.mark.extended
 @soon_followed
 async def test_the_cluster_time_is_set_back_when_the_clocks_are_corrected(
     cluster: LocalCluster, client: Client
@@ -203,8 +196,6 @@ async def test_the_cluster_time_is_set_back_when_the_clocks_are_corrected(
     assert await soon.result(60) == "three"
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_an_operator_sets_back_the_time_of_data_from_another_year(
     cluster: LocalCluster, client: Client
 ) -> None:

@@ -41,7 +41,6 @@ class Proxy:
         writer.close()
 
 
-@pytest.mark.extended
 async def test_a_worker_behind_a_proxy_works_whoever_leads(
     cluster: LocalCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,7 +12,6 @@ from quorate import Client
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.slow,
     pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full"),
 ]
 
@@ -23,7 +22,7 @@ APP = "tests.e2e.workers.full_disk_tasks:app"
 @pytest.mark.parametrize("task", ["export", "export_in_a_step"])
 @pytest.mark.parametrize(
     "seconds",
-    [pytest.param(0.5, marks=pytest.mark.extended), pytest.param(10, marks=pytest.mark.nightly)],
+    [0.5, pytest.param(10, marks=pytest.mark.nightly)],
 )
 async def test_a_full_disk_costs_no_jobs(
     cluster: LocalCluster, client: Client, seconds: float, task: str

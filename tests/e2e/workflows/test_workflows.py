@@ -27,7 +27,6 @@ async def kill_leader(cluster: LocalCluster) -> None:
     await cluster.start_nodes()
 
 
-@pytest.mark.slow
 async def test_a_join_counts_right_although_leaders_die(tmp_path: Path) -> None:
     async with (
         LocalCluster(tmp_path, flags=SHORT_TTL) as cluster,
@@ -58,7 +57,6 @@ async def until_completed(client: Client, run: Run, least: int) -> None:
             await asyncio.sleep(0.02)
 
 
-@pytest.mark.slow
 async def test_every_failed_order_is_undone_once(tmp_path: Path) -> None:
     # If the worker's exit is reported to the leader that dies, a last attempt waits for its return.
     flags = [*SHORT_TTL, "--worker-return-seconds", "5"]

@@ -10,9 +10,6 @@ from cluster.history import FinishedJob, History, ScheduleEventRecord
 from cluster.history.hourly_and_daily_totals import DAY_MS
 from tests.history.history_rig import job, lot, tidy
 
-pytestmark = pytest.mark.slow
-
-
 NOW_MS = 1_700_000_000_000
 QUEUES = ("red.mail", "red.web", "blue.mail", "redder.mail", "mail", "red")
 SCHEDULES = ("red.nightly", "blue.nightly")

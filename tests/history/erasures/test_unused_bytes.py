@@ -62,7 +62,6 @@ def file(tmp_path: Path) -> Iterator[File]:
         yield file
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("seed", range(12))
 def test_no_trace_is_left_while_sqlite_splits_and_moves_pages(
     file: File, seed: int, monkeypatch: pytest.MonkeyPatch
@@ -119,7 +118,6 @@ def test_a_file_without_a_pointer_map_names_its_conversion(file: File) -> None:
     file.check()
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("mode", ["TRUNCATE", "PASSIVE"])
 @pytest.mark.parametrize("seed", range(6))
 def test_the_pass_starts_again_after_another_programs_checkpoint(

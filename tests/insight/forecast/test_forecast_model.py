@@ -71,7 +71,6 @@ def test_limits_hold_jobs_while_slots_are_free() -> None:
     assert answer.queues["0"].gate_counts["queue_limit"]
 
 
-@pytest.mark.slow
 def test_a_strict_rate_does_not_catch_up_after_waiting_for_a_slot() -> None:
     """A slot becomes free every six seconds, and the rate's four seconds start only then."""
     strict, loose = (
@@ -87,7 +86,6 @@ def test_a_strict_rate_does_not_catch_up_after_waiting_for_a_slot() -> None:
     assert hours(alone, "api") == pytest.approx(2.0, 0.02)
 
 
-@pytest.mark.slow
 def test_age_priority_and_fair_shares_decide_which_queue_drains_first() -> None:
     late = course([kind("a", 1), kind("b", 1)], [500_000, 500_000])
     urgent = course([kind("a", 1), kind("b", 1, priority=9)], [500_000, 500_000])
@@ -159,7 +157,6 @@ def test_the_last_of_many_jobs_is_probably_a_long_one() -> None:
     assert answer.ended_ms[0] + answer.later_ms[0] == pytest.approx(late * 1000, 0.05)
 
 
-@pytest.mark.slow
 def test_a_step_is_as_long_and_as_uncertain_as_in_reality() -> None:
     """200 jobs with very different run times share twelve slots, and one job follows them."""
     spread, slots, jobs, last_s, usual = 0.9, 12, 200, 600, NormalDist()

@@ -66,8 +66,6 @@ def test_jobs_that_are_due_in_a_moment_do_not_wait_now() -> None:
     assert (queue.waiting, queue.most) == (3, 1_004)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_runs_of_a_schedule_that_have_not_fired_do_not_wait_now() -> None:
     tick = PutSchedule("tick", JobSpec("send", "mail"), b"1", "", 3_000, NOW_MS + 3_000)
     state = state_of(tick, SubmitJobs([JobGroup(JobSpec("misspelt", "mail"), [b"1"])]))
@@ -83,7 +81,6 @@ def test_a_workflow_that_is_being_undone_is_not_said_to_end_now() -> None:
     assert (run.end_ms, run.waits_for) == (None, "it is being undone")
 
 
-@pytest.mark.slow
 def test_a_late_run_reports_how_many_more_slots_it_needs() -> None:
     one, spec = (b"1",), JobSpec("send", "etl", 1)
     steps = (
@@ -102,7 +99,6 @@ def test_a_late_run_reports_how_many_more_slots_it_needs() -> None:
     assert run.more_slots == pytest.approx(20, abs=3)
 
 
-@pytest.mark.slow
 def test_workflows_of_one_name_are_reported_together_with_the_last_end() -> None:
     steps = (StepPlan("one", JobSpec("send", "etl"), (b"1",)),)
     late = SubmitWorkflow("late", steps, timeout_ms=HOUR_MS)
@@ -202,7 +198,6 @@ def keyed(state: State, whose: list[str], queue: str = "api") -> None:
     tell(state, jobs(queue, len(whose)), values)
 
 
-@pytest.mark.slow
 def test_each_customer_waits_for_its_own_limit() -> None:
     state = state_of(
         SetLimit("key", "customer", concurrency=1),
@@ -274,7 +269,6 @@ def test_a_small_customer_with_an_open_breaker_is_not_merged_with_the_others() -
     assert empty_ms("small") > empty_ms("nobody") + 20 * RUN_MS
 
 
-@pytest.mark.slow
 def test_a_lock_for_each_order_holds_up_no_other(kinds: list[int]) -> None:
     spec = JobSpec("send", "mail")
     orders = [LinkedGroup(spec, [b"1"] * 2, locks=(f"order{n}",)) for n in range(600)]
@@ -327,7 +321,6 @@ def _schedule(every_ms: int, overlap: str, queue: str = "mail") -> PutSchedule:
     return PutSchedule(queue, spec, b"1", "", every_ms, NOW_MS + every_ms, overlap=overlap)
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("every_ms", [600_000, 2_000])
 @pytest.mark.parametrize("overlap", ["skip", "buffer_one", "terminate_other", "allow_all"])
 @pytest.mark.parametrize("has_run", [False, True])
@@ -344,7 +337,6 @@ def test_runs_that_will_be_skipped_do_not_pile_up(
     assert found.waiting[-1] == pytest.approx(expected, rel=0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("every_ms", "overlap", "slots"),
     [(120_000, "skip", 0.5), (40_000, "skip", 0.75), (40_000, "buffer_one", 1), (2_000, "skip", 1)],

@@ -145,7 +145,6 @@ def took_s(run: RunResult) -> float:
     return (run.end_ms - run.start_ms) / 1_000
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("submit", [keyed, workflow])
 @pytest.mark.parametrize("turns", [None, 0, 20])
 def test_a_run_ends_when_its_children_end(
@@ -164,7 +163,6 @@ def test_a_run_ends_when_its_children_end(
     assert nights.told(30).in_time
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("submit", [keyed, workflow])
 @pytest.mark.parametrize("turns", [0, 1, 5])
 def test_a_run_that_only_submits_is_not_late(nights: Nights, submit: Submit, turns: int) -> None:
@@ -180,7 +178,6 @@ def test_a_run_that_only_submits_is_not_late(nights: Nights, submit: Submit, tur
     assert (run.in_time, run.guesses) == (True, [])
 
 
-@pytest.mark.slow
 def test_sequential_children_gain_nothing_from_more_slots(nights: Nights) -> None:
     def one_by_one(nights: Nights, count: int = 100) -> None:
         for number in range(count):
@@ -207,7 +204,6 @@ def test_a_function_waits_for_what_it_calls(nights: Nights) -> None:
     assert (run.in_time, run.guesses) == (False, [])
 
 
-@pytest.mark.slow
 def test_a_run_that_long_outlasted_its_children_is_only_assumed_to_wait(nights: Nights) -> None:
     nights.ran(keyed, then_ms=60_000)
     run = nights.told()

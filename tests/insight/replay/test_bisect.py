@@ -246,7 +246,6 @@ def test_a_gap_in_the_log_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[
     assert "does not lead from entry 3 to 7" in capsys.readouterr().err
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_jobs_wait_on_while_nothing_enters_the_log(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
@@ -301,7 +300,6 @@ def test_bad_input(
     assert why in capsys.readouterr().err
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("arguments", "code", "why"),

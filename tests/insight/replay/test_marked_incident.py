@@ -91,8 +91,6 @@ async def live(url: str, encrypted: list[str]) -> None:
         await client.queues.pause("mail")
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("encrypted", [False, True])
 async def test_a_word_that_is_everywhere_is_not_in_the_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], encrypted: bool

@@ -50,8 +50,6 @@ def shape(value: Any) -> Any:
     return [shape(each) for each in value] if isinstance(value, list | tuple) else value
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("name", ["level-8", "v9", "v10", "v11", "v19"])
 @pytest.mark.parametrize("begin", [0, 20])
 def test_what_commands_answer_stays_the_same(name: str, begin: int) -> None:
@@ -80,8 +78,6 @@ def progress(state: State) -> object:
     return state.next_job_id, jobs, len(tables.dead), locks
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(1)
 def test_the_scripted_run_stays_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     """The script covers the open feature level, which has no golden log. One export begins with
     the empty state, and the other begins anew every few entries, to mask the rows of snapshots."""

@@ -80,7 +80,6 @@ def test_a_reducer_that_raises_is_told(
     assert (code, told["bugs"]) == (1, ["KeyError: 'new'"])
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_a_node_makes_a_snapshot_only_where_its_log_has_none(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
@@ -101,7 +100,6 @@ async def test_a_node_makes_a_snapshot_only_where_its_log_has_none(
             assert (code, told["states"], told["first"], len(saved)) == (0, 1, 1, 1)
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_of_a_long_log_only_the_end_is_fetched(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
@@ -235,7 +233,6 @@ def test_a_log_to_follow_and_one_that_was_do_not_go_together(
     assert "give only one" in capsys.readouterr().err
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_following_goes_on_where_the_first_pass_has_ended(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
@@ -263,7 +260,6 @@ async def test_following_goes_on_where_the_first_pass_has_ended(
     assert followed["last"] >= meanwhile[-1]
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_entries_that_were_gone_before_they_were_read_are_named(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]

@@ -22,7 +22,6 @@ def with_checkin(level: int) -> State:
     return state
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [12, 13])
 def test_a_replica_from_a_snapshot_agrees(level: int) -> None:
     moves = [*product((499, 501, 1_000, 2 * SENDER_RETRY_MS), ((), (PUT,)))]

@@ -272,7 +272,6 @@ def test_every_table_is_divided_or_kept_for_a_reason() -> None:
     )
 
 
-@pytest.mark.slow
 def test_a_few_seeds() -> None:
     assert "split" in [*map(run_seed, range(8))]
 

@@ -47,8 +47,6 @@ def fail(state: State, now_ms: int, ids: list[int], checkpoint: bytes = b"") -> 
     run(state, now_ms, c.AssignJobs(1, ids), *saving, c.FailJobs(1, failures))
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_a_dead_letter_on_disk_takes_as_little_memory_as_a_waiting_job(tmp_path: Path) -> None:
     state, spiller, count = State(), Spiller(tmp_path), 4_000
     run(state, 1_000, c.RaiseLevel(HIGHEST_LEVEL), WORKER, c.SubmitJobs([group(2 * count)]))
@@ -67,8 +65,6 @@ def test_a_dead_letter_on_disk_takes_as_little_memory_as_a_waiting_job(tmp_path:
         tracemalloc.stop()
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("own", ["tag", "checkpoint"])
 def test_what_only_one_dead_letter_has_moves_to_disk_with_it(tmp_path: Path, own: str) -> None:
     state, spiller, count = State(), Spiller(tmp_path), 2_000
@@ -141,7 +137,6 @@ def test_an_undo_restores_checkpoints_even_if_their_table_is_full(
     assert [letter.checkpoint for letter in state.tables.dead.values()] == before != [None, None]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("limit", ["expires_at_ms", "deadline_ms"])
 def test_a_backlog_that_expires_at_once_gets_no_rows(limit: str) -> None:
     state, subscribers, count = State(), EffectSubscribers(), 8_000
@@ -194,7 +189,6 @@ def test_jobs_expire_in_their_blocks_as_they_do_alone(
     assert outcomes[0] == outcomes[1] and len(outcomes[0][1]) == 67
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_letters_in_pages_are_found_in_any_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int

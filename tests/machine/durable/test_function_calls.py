@@ -177,7 +177,6 @@ def test_an_undo_uses_its_calls_queue_if_no_worker_serves_the_default(
     assert [job.spec_row.spec.queue for job in cluster.state.tables.jobs.values()] == ["pay"]
 
 
-@pytest.mark.slow
 def test_calls_are_undone_in_reverse_order_after_the_attempt_ends(cluster: Cluster) -> None:
     for name in ("a", "b", "c"):
         cluster.call(name)
@@ -247,7 +246,6 @@ def booking(cluster: Cluster) -> Cluster:
 BOTH_UNDONE = [(lifecycle.READY, "car", "done"), (lifecycle.SCHEDULED, "flight", "done")]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("end", ["fails", "is purged", "is cancelled", "is cancelled with it"])
 def test_a_call_that_completes_after_its_caller_is_undone_first(booking: Cluster, end: str) -> None:
     if end.startswith("is cancelled"):
@@ -269,7 +267,6 @@ def test_a_call_that_completes_after_its_caller_is_undone_first(booking: Cluster
         assert booking.state.tables.jobs[1].state == lifecycle.SCHEDULED, "behind the undos"
 
 
-@pytest.mark.slow
 def test_undos_also_wait_for_the_attempt_of_a_cancelled_caller(booking: Cluster) -> None:
     booking.tell(c.CancelJobs([1]))
     booking.complete(3)
@@ -278,7 +275,6 @@ def test_undos_also_wait_for_the_attempt_of_a_cancelled_caller(booking: Cluster)
     assert booking.undos() == BOTH_UNDONE
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("how", ["stops", "is handed back", "is cancelled again"])
 def test_a_call_that_does_not_complete_is_not_undone(booking: Cluster, how: str) -> None:
     booking.fail(1)
@@ -296,7 +292,6 @@ def test_a_call_that_does_not_complete_is_not_undone(booking: Cluster, how: str)
     assert booking.undos() == [(lifecycle.READY, "flight", "done")]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("how", ["stops waiting", "completes", "begins again"])
 def test_a_call_whose_result_nobody_takes_is_undone_alone(booking: Cluster, how: str) -> None:
     if how == "stops waiting":
@@ -323,7 +318,6 @@ def share(cluster: Cluster) -> None:
     cluster.start(2, 3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("joins_late", [False, True])
 def test_a_shared_call_lives_while_anybody_waits(cluster: Cluster, joins_late: bool) -> None:
     share(cluster)
@@ -339,7 +333,6 @@ def test_a_shared_call_lives_while_anybody_waits(cluster: Cluster, joins_late: b
     assert not cluster.undos()
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("order", [[[1], [3]], [[3], [1]], [[1, 3]], [[3, 1]]])
 def test_a_shared_call_is_stopped_with_its_last_caller(cluster: Cluster, order: Any) -> None:
     share(cluster)
@@ -402,7 +395,6 @@ def test_repairing_the_failed_call_does_not_hide_the_compensation(cluster: Clust
 # -- a function that has begun counts as running ---------------------------------------------------
 
 
-@pytest.mark.matrix(4)
 @pytest.mark.parametrize("is_woken", [False, True])
 @pytest.mark.parametrize("mode", range(6))
 def test_every_on_conflict_mode_treats_a_waiting_function_as_running(

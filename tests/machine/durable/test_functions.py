@@ -313,7 +313,6 @@ class Life:
         assert not functions.size_bytes, "room is taken"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("part", range(4))
 def test_functions_keep_their_saved_steps(part: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(part, LIVES, 4):

@@ -31,7 +31,6 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "BYTES_SHARE", 10_000)
 
 
-@pytest.mark.slow
 def test_a_function_gets_more_than_a_thousand_events_of_one_name(cluster: Cluster) -> None:
     job = cluster.function()
     cluster.tell(*(SendEvent("mail", b"%d" % n, DAY_MS) for n in range(1_100)))
@@ -110,7 +109,6 @@ def test_the_sender_is_refused_while_a_reader_is_behind(cluster: Cluster) -> Non
     assert cluster.drain(job, "mail") == [99]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("names", [1, 10, 1_000])
 def test_a_sleeping_function_does_not_block_events_that_nobody_asks_for(
@@ -192,8 +190,6 @@ def test_a_large_backlog_is_stored_in_parts(cluster: Cluster) -> None:
     assert cluster.drain(job, "mail") == [*range(100)]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("seed", range(4))
 def test_a_restarted_replica_decides_the_same_and_no_gap_is_silent(seed: int) -> None:

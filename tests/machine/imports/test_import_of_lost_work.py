@@ -101,7 +101,6 @@ def check_seed(seed: int) -> int:
     return len(done)
 
 
-@pytest.mark.slow
 def test_lost_work_is_imported_once_and_as_it_was_stored() -> None:
     assert sum(map(check_seed, range(size(40, 300)))) > 400
 

@@ -60,7 +60,6 @@ def _history(job_ids: list[int], later_ms: int) -> list[Any]:
     return [*told, dump(state)]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("later_ms", [1, LATER_MS // 2, 2 * LATER_MS])
 @pytest.mark.parametrize("with_running", [False, True])
 def test_bulk_cancel_and_undo_match_the_plain_path(
@@ -156,8 +155,6 @@ class Story:
         self._tell(later_ms=LATER_MS // 2)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_random_bulk_actions_match_the_plain_path(monkeypatch: pytest.MonkeyPatch) -> None:
     """Releases that store these jobs as rows must agree with this one."""
     stories = [Story(seed) for seed in range(SEEDS)]
@@ -167,7 +164,6 @@ def test_random_bulk_actions_match_the_plain_path(monkeypatch: pytest.MonkeyPatc
         assert story.seen == Story(seed).seen, f"seed {seed}"
 
 
-@pytest.mark.slow
 def test_an_undone_purge_restores_the_jobs_into_blocks() -> None:
     state = begun()
     tell(state, c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b"%d" % n for n in range(3_000)])]))

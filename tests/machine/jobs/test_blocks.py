@@ -86,8 +86,6 @@ def shown(state: State) -> Any:
     )
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @settings(
     max_examples=EXAMPLES,
     deadline=None,
@@ -120,7 +118,6 @@ def test_a_machine_without_blocks_has_the_same_results_and_views(
 NEWEST_LOGS_FIRST = sorted(LOGS, key=lambda name: -int(name.removeprefix("level-").lstrip("v")))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", nightly.first(1, NEWEST_LOGS_FIRST))
 def test_golden_logs_and_snapshots_lead_to_the_same_with_blocks(
     monkeypatch: pytest.MonkeyPatch, name: str

@@ -51,7 +51,6 @@ def _both(monkeypatch: pytest.MonkeyPatch, jobs_min: int, state: State, model: S
     return tell
 
 
-@pytest.mark.slow
 @settings(
     max_examples=EXAMPLES,
     deadline=None,
@@ -129,7 +128,6 @@ def _check_taken(state: State, taken: list[Job], *, is_looked_at: bool) -> None:
         assert jobs.get(job.id) is job or lifecycle.is_finished(job.state)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", nightly.first(4, range(12)))
 def test_slices_behave_like_rows_whenever_they_are_accessed(
     monkeypatch: pytest.MonkeyPatch, seed: int

@@ -274,7 +274,6 @@ class Life:
         assert not (tables.jobs or tables.uniques or len(tables.dependents)), "something is left"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("part", range(4))
 def test_jobs_of_one_key_run_one_after_the_other(part: int) -> None:
     for seed in range(part, LIVES, 4):

@@ -38,8 +38,6 @@ def finish(state: State, keys: list[str]) -> None:
     run(state, c.SubmitJobs([group]), c.CancelJobs([*range(first, first + len(keys))]))
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("hashes_collide", [False, True])
 def test_packed_keys_give_the_results_of_plain_keys(
     hashes_collide: bool, monkeypatch: pytest.MonkeyPatch
@@ -111,7 +109,6 @@ def test_a_damaged_page_is_refused() -> None:
         State().tables.uniques.load_page(PageEntry(b"no page", b"\x01"))
 
 
-@pytest.mark.slow
 def test_a_key_costs_less_than_64_bytes_even_before_its_page_leaves_memory() -> None:
     state, rng, count = at_level(LEVEL_13), random.Random(1), 20_480
     tracemalloc.start()

@@ -3,8 +3,6 @@ loop."""
 
 import random
 
-import pytest
-
 from bench.micro import replay
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
@@ -50,7 +48,6 @@ def test_pages_behave_like_a_dict() -> None:
     assert all(pages.by_number.values())
 
 
-@pytest.mark.slow
 def test_a_million_rows_are_stored_in_dicts_of_bounded_size() -> None:
     pages = PagedJobMap()
     row = _row(0)
@@ -60,7 +57,6 @@ def test_a_million_rows_are_stored_in_dicts_of_bounded_size() -> None:
     assert max(map(len, pages.by_number.values())) <= PAGE
 
 
-@pytest.mark.slow
 def test_jobs_across_a_page_boundary_are_assigned_and_completed_together() -> None:
     state = replay.state_after(replay.submissions(PAGE + 2_000))
     ids = [*range(PAGE - 300, PAGE + 300)]

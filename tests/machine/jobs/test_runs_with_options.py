@@ -89,7 +89,6 @@ def command(rng: Random, model: State) -> c.Command:
     return c.CompleteJobs(worker_id, some, [*map(running.get, some)], None, logs)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", nightly.first(2, range(40)))
 def test_runs_with_options_behave_as_on_the_plain_path(seed: int) -> None:
     rng = Random(seed)

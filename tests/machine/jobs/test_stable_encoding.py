@@ -40,7 +40,6 @@ def test_new_fields_are_appended_with_a_default_and_a_level(kind: type[msgspec.S
 
 
 @pytest.mark.real
-@pytest.mark.slow
 def test_released_logs_replay_after_the_spec_has_grown(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "cluster", tmp_path / "cluster")
     module = tmp_path / "cluster/machine/stored/jobs/rows.py"

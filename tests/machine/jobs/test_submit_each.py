@@ -27,8 +27,6 @@ def long_runs(rng: Random, options: list[c.JobGroup]) -> SubmitEach:
     return SubmitEach(options, [0] * 10 + [1] * 10, jobs, [1] * rng.randrange(20))
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("seed", range(20))
 def test_results_and_state_equal_those_of_separate_commands(seed: int) -> None:
     rng, merged, separate = Random(seed), State(), State()

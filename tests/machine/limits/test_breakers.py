@@ -54,7 +54,6 @@ def check(state: State, started: list[Job], open_before: dict[LimitSubject, Brea
     return tries
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("part", range(4))
 def test_an_open_breaker_allows_one_probe_at_a_time(part: int) -> None:
     tries = 0

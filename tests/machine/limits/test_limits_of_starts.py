@@ -100,8 +100,6 @@ class Witness:
             self.limited += len(recent) == rate.count
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("part", range(4))
 def test_no_limit_is_ever_exceeded(part: int) -> None:
     limited = 0
@@ -118,7 +116,6 @@ def test_no_limit_is_ever_exceeded(part: int) -> None:
     assert limited > SEEDS  # Otherwise the limits were hardly reached.
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("count", [1, 2, 3, 10, 40, 99, 100, 101, 997, 5_000])
 @pytest.mark.parametrize("late_ms", [0, 1, 3])
 def test_a_rate_without_a_burst_is_never_exceeded_and_nearly_reached(
@@ -142,7 +139,6 @@ def test_a_rate_without_a_burst_is_never_exceeded_and_nearly_reached(
         assert len(starts) >= 0.95 * 4 * count
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("count", [2, 3, 10, 39])
 @pytest.mark.parametrize("period_ms", [1_000, HOUR_MS])
 def test_a_low_rate_makes_up_for_late_starts(count: int, period_ms: int) -> None:
@@ -261,7 +257,6 @@ def test_a_burst_is_forgotten_after_a_period_of_the_new_rate() -> None:
     assert [starter.start(999), starter.start(1)] == [0, 1]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(20))
 def test_no_period_of_a_raised_rate_sees_more_than_it_allows(seed: int) -> None:
     """The starts under the earlier rate count too."""

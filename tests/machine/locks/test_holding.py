@@ -57,7 +57,6 @@ def status(state: State, job_id: int) -> int:
     return job.state if job is not None else lifecycle.CANCELLED
 
 
-@pytest.mark.matrix(5)
 @pytest.mark.parametrize("end", ENDS)
 @pytest.mark.parametrize("held", HELD)
 def test_the_next_job_starts_when_the_cancelled_attempt_has_ended(held: str, end: str) -> None:

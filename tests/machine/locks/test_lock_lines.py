@@ -86,7 +86,6 @@ def test_a_job_that_needs_two_permits_does_not_starve() -> None:
     assert ready(state)[0] == wide
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", nightly.first(10, range(30)))
 def test_every_job_that_can_start_eventually_starts(seed: int) -> None:
     """This holds although jobs that can never start need the same locks."""

@@ -51,7 +51,6 @@ def play(parts: list[tuple[Script, int]]) -> tuple[State, list[bytes]]:
 parts = st.lists(st.tuples(scripts, backs_ms), min_size=1, max_size=3)
 
 
-@pytest.mark.slow
 @hunt
 @given(parts=parts, restart_at=st.sets(st.integers(0, 40), min_size=1, max_size=6))
 def test_replicas_agree_about_a_time_that_was_set_back(

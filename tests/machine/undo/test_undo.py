@@ -97,8 +97,6 @@ def test_undoing_a_cancellation_restores_the_jobs() -> None:
     assert kept > cancelled * 0.95 > 100
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_undo_effects_describe_how_the_jobs_had_finished(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the fields that the history aggregates are compared."""
     told = list[Effects]()

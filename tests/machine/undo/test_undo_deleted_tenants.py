@@ -31,7 +31,6 @@ def not_restored(state: State, undo_id: int) -> dict[int, int]:
     return {i: code for page in pages if page.kind == "left" for i, code in page.codes().items()}
 
 
-@pytest.mark.matrix(8)
 @pytest.mark.parametrize("count", [1, 40])
 @pytest.mark.parametrize("others_count", [0, 1, 40])
 @pytest.mark.parametrize("action", ["cancel", "purge", "replay"])

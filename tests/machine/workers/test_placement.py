@@ -45,7 +45,6 @@ def check(state: State, started: list[int]) -> int:
     return placed
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("part", range(4))
 def test_nothing_is_oversubscribed(part: int) -> None:
     placed = 0

@@ -59,7 +59,6 @@ def echo(state: State, job_id: int, *, fails: bool = False) -> tuple[str, Any]:
     return job.spec_row.spec.name, json.decode(bytes(job.payload))
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", nightly.first(20, range(500)))
 def test_a_fan_in_gets_exactly_the_items(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(item_results, "BLOCK_ITEMS", 4)

@@ -170,7 +170,6 @@ def test_a_retry_restarts_the_timeout() -> None:
     invariants.check_invariants(state)
 
 
-@pytest.mark.slow
 def test_copies_of_a_large_output_are_limited_in_total_size() -> None:
     state = raised()
     read = StepPlan("read", JobSpec("read"), (b"1",))

@@ -36,8 +36,6 @@ def look_at_all(
     return advance(state, flow, effects)
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", nightly.first(50, range(150)))
 def test_evaluating_only_successors_equals_evaluating_all_steps(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -92,7 +90,6 @@ def test_steps_are_evaluated_again_when_the_level_is_raised() -> None:
     ]  # fmt: skip
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("seed", nightly.first(20, range(60)))
 def test_a_node_restored_from_a_snapshot_does_not_diverge(seed: int) -> None:
     """The histories include pauses and waits that time out, and events that are consumed."""

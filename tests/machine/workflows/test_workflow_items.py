@@ -78,8 +78,6 @@ def payloads(level: int, plan: StepPlan, output: bytes, restores_at: int) -> lis
     return [given[job_id] for job_id in sorted(given)]
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("seed", nightly.first(12, range(40)))
 def test_each_item_is_given_to_a_job_as_it_stands_in_the_list(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -352,8 +350,6 @@ def refunded_jobs(state: State) -> list[int]:
     return undone
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("completed", [0, 900])
 def test_a_running_map_step_stays_within_the_memory_that_was_reserved_for_it(
     tmp_path: Path, completed: int, monkeypatch: pytest.MonkeyPatch

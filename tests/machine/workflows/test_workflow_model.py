@@ -33,7 +33,6 @@ def run(state: State, fails: set[str], rng: random.Random) -> list[tuple[str, st
     return order
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", nightly.first(60, range(200)))
 def test_a_workflow_ends_as_its_definition_says(seed: int) -> None:
     rng = random.Random(seed)
@@ -80,8 +79,6 @@ def without_flags(steps: list[Step]) -> list[Step]:
     return steps
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", nightly.first(60, range(200)))
 def test_level_14_keeps_the_rule_of_the_level_before_it(seed: int) -> None:
     steps = without_flags(random_steps(rng := random.Random(seed)))

@@ -16,8 +16,6 @@ from cluster.machine.stored.workflows.commands import PauseWorkflow, RerunSteps,
 from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(4)
 @pytest.mark.parametrize("seed", range(120))
 def test_a_workflow_finishes_whatever_is_cleared_and_marked(seed: int) -> None:
     rng, state = random.Random(seed), raised()

@@ -18,7 +18,6 @@ from cluster.machine.stored.workflows.rows import MAP_ITEM_REF, Edge, StepPlan
 from cluster.machine.stored.workflows.tables import workflows
 
 
-@pytest.mark.slow
 def test_thousands_of_items_are_created_a_few_blocks_at_a_time() -> None:
     state = raised()
     items = b"[%b]" % b",".join(b"%d" % n for n in range(30_000))

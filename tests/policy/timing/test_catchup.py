@@ -99,7 +99,6 @@ def test_a_plan_that_is_over_has_no_next_one() -> None:
     assert (decision.launches, decision.next) == ([START_MS], None)
 
 
-@pytest.mark.slow
 def test_a_month_of_minutes_runs_its_bound_and_records_the_rest() -> None:
     now_ms = START_MS + 30 * DAY_MS + 30_000
     decision, steps = decided(plan(catchup="all", catchup_max=100), now_ms)
@@ -131,12 +130,8 @@ def test_an_interval_is_counted_exactly_however_long_it_was() -> None:
     assert steps < 200
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("catchup", ["skip", "one", "all"])
-@pytest.mark.parametrize(
-    "outage_ms", [59_000, 61_000, 3 * HOUR_MS, pytest.param(5 * DAY_MS + 1, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("outage_ms", [59_000, 61_000, 3 * HOUR_MS, 5 * DAY_MS + 1])
 @pytest.mark.parametrize("window_ms", [0, HOUR_MS, 365 * DAY_MS])
 def test_dividing_an_interval_and_stepping_through_it_agree(
     catchup: str, outage_ms: int, window_ms: int, monkeypatch: pytest.MonkeyPatch

@@ -18,7 +18,6 @@ def at(*parts):
     return round(datetime(*parts, tzinfo=UTC).timestamp() * 1000)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_it_agrees_with_the_forward_walk(seed):
     rng = Random(seed)

@@ -134,7 +134,6 @@ def test_a_refusal_is_one_sentence_with_the_fix(expression: str, parts: list[str
     assert caught.value.field == "/schedule"
 
 
-@pytest.mark.slow
 def test_a_hashed_field_spreads_schedules_and_is_stable() -> None:
     plan = cron("H H * * *")
     first = {ahead(plan, 0, 1, f"schedule {n}")[0] for n in range(200)}
@@ -147,7 +146,6 @@ def test_a_hashed_field_spreads_schedules_and_is_stable() -> None:
     )
 
 
-@pytest.mark.slow
 def test_a_hashed_day_exists_in_every_month() -> None:
     assert {parse_cron("0 0 H * *", f"{n}").days.days[0] for n in range(500)} == set(range(1, 29))
 
@@ -170,7 +168,6 @@ def test_no_day_comes_behind_the_last_year() -> None:
     assert next_matching_day(parse_cron("0 0 29 2 +MON", "").days, DAY_MAX) is None
 
 
-@pytest.mark.slow
 def test_agrees_with_croniter_where_cron_dialects_agree() -> None:
     rng = Random("croniter")
     for _ in range(150):
@@ -239,7 +236,6 @@ def test_an_invalid_wrapping_range_is_refused(field: str) -> None:
         fields.expand_field(fields.HOUR, field, "")
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("place", range(fields.MINUTE, fields.YEAR))
 def test_stepped_ranges_mean_the_same_as_in_celery(place: int) -> None:
     low, high = fields.FIELD_RANGES[place]

@@ -79,8 +79,6 @@ def test_a_long_stretch_without_runs_takes_few_steps(
     assert validate_plan(plan, "s", at(after), {}) == plan
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("timezone", nightly.first(1, ["America/Santiago", "Europe/Berlin", "UTC"]))
 @pytest.mark.parametrize(
     "fields",
@@ -152,7 +150,6 @@ def test_a_step_before_a_long_blackout_is_small_with_jitter() -> None:
     assert next(steps).nominal_ms == DARK_MAY.from_ms
 
 
-@pytest.mark.slow
 def test_giving_up_the_search_does_not_end_the_plan(monkeypatch: pytest.MonkeyPatch) -> None:
     """The search cannot jump over excluded instants at fractions of a second."""
     monkeypatch.setattr(
@@ -174,7 +171,6 @@ def test_a_plan_that_is_excluded_for_fifty_years_never_fires() -> None:
     assert steps < 20_000
 
 
-@pytest.mark.slow
 def test_all_of_a_daily_blackout_is_refused() -> None:
     with pytest.raises(TimingError) as refused:
         validate_plan(
@@ -204,7 +200,6 @@ def test_what_comes_after_the_last_run_is_not_looked_for(monkeypatch: pytest.Mon
     assert next(iter(iter_instants(plan, "s", once_ms - 1, {}))) == found
 
 
-@pytest.mark.slow
 def test_a_run_with_much_jitter_is_found_in_small_steps() -> None:
     every = Trigger(every_ms=1_000)
     once_ms = at("2026-01-01T00:00:00.500")

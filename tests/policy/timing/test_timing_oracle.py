@@ -74,8 +74,6 @@ class Case:
         return f"{self.expression!r} after {after}: not as cronsim"
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "shard",
     [

@@ -57,8 +57,6 @@ def plan_of(rng: Random) -> tuple[TimingPlan, int, dict[str, frozenset[int]]]:
     return plan, after_ms, {"c": holidays}
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("shard", nightly.first(2, range(4)))
 def test_occurrences_come_in_order_and_the_same_from_anywhere(shard: int) -> None:
     rng = Random(f"plans {shard}")

@@ -56,7 +56,6 @@ def test_changes(name: str, first: str, last: str, expected: list[tuple[str, int
     assert changes(name, first, last) == expected
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("name", random_crons.ZONES)
 def test_stretches_leave_no_second_out(name: str) -> None:
     moment = load_zone(name)

@@ -99,7 +99,6 @@ def test_nothing_is_overwritten(made: Path, capsys: pytest.CaptureFixture[str]) 
     assert not (made / "nodes" / "a-1.crt").exists()
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("argv", "part"),
     [

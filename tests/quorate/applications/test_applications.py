@@ -41,7 +41,6 @@ def test_an_invalid_name_is_refused() -> None:
         Scheduler(name="red.shop")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_own_queues", [True, False])
 @pytest.mark.usefixtures("may_share_tasks")
 async def test_two_applications_each_keep_their_schedule_and_rule(
@@ -93,7 +92,6 @@ async def test_nobody_else_replaces_or_deletes_a_definition_or_a_task_default(si
     assert (job.queue, job.max_retries) == ("low", 7)
 
 
-@pytest.mark.slow
 async def test_an_application_that_gets_its_name_adopts_its_definitions(site: Site) -> None:
     def release() -> Scheduler:
         app = site.ticking("tick", queue="low")
@@ -143,7 +141,6 @@ async def test_a_deleted_application_leaves_its_definitions_to_others(site: Site
 # -- versions --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_the_current_version_follows_the_live_workers(site: Site) -> None:
     one, two = site.ticking("one", payload=1), site.ticking("two", payload=2)
     old = await site.start(one, release="1")
@@ -164,7 +161,6 @@ async def test_the_current_version_follows_the_live_workers(site: Site) -> None:
     assert [each.release for each in deploys] == ["2", "1", "2", "1"]
 
 
-@pytest.mark.slow
 async def test_a_pin_keeps_a_canary_from_becoming_current(site: Site) -> None:
     await site.start(site.ticking("one", payload=1), release="1")
     await site.client.apps.pin("shop")
@@ -177,7 +173,6 @@ async def test_a_pin_keeps_a_canary_from_becoming_current(site: Site) -> None:
     assert await site.release() == "1"
 
 
-@pytest.mark.slow
 async def test_a_rollback_brings_back_what_had_left_the_code(site: Site) -> None:
     one = site.ticking("one")
     one.on("x", id="rule")(one.tasks["cleanup"])
@@ -201,7 +196,6 @@ async def test_a_rollback_leaves_an_operators_pause(site: Site) -> None:
     assert not await site.during(6)
 
 
-@pytest.mark.slow
 async def test_a_version_with_one_bad_declaration_changes_nothing(site: Site) -> None:
     await site.start(site.ticking("one"), release="1")
     two = site.ticking("two", payload=2)
@@ -212,7 +206,6 @@ async def test_a_version_with_one_bad_declaration_changes_nothing(site: Site) ->
     assert {*await site.during(3)} == {"one"}
 
 
-@pytest.mark.slow
 async def test_attempts_and_failure_rates_have_their_version(site: Site) -> None:
     app = site.app()
 
@@ -236,7 +229,6 @@ async def test_attempts_and_failure_rates_have_their_version(site: Site) -> None
 # -- stored work -----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"queue": "maintenance"}, {"queue": "low", "task": "sweep"}])
 async def test_a_waiting_run_follows_a_renamed_queue_or_task(
     site: Site, change: dict[str, str]
@@ -264,7 +256,6 @@ async def test_a_run_that_is_handed_back_after_the_switch_follows_too(site: Site
     assert (await site.during(7))["new"] >= 3
 
 
-@pytest.mark.slow
 async def test_a_waiting_run_gets_the_new_payload_unless_it_was_triggered_with_its_own(
     site: Site,
 ) -> None:
@@ -319,7 +310,6 @@ async def test_a_run_stops_before_a_changed_step_and_a_rerun_uses_the_current_gr
     assert site.ran[1:] == [("stage", 5), "dedupe", ("publish", "v1")]
 
 
-@pytest.mark.slow
 async def test_a_run_continues_on_its_own_version_or_with_an_unchanged_rest(site: Site) -> None:
     old, before = pipeline(site)
     new, after = pipeline(site, "v2")
@@ -529,7 +519,6 @@ async def test_a_plan_names_future_jobs_whose_arguments_may_not_fit(site: Site) 
     assert not (await plan_deploy(new, client)).affected  # This deploy would change nothing.
 
 
-@pytest.mark.slow
 async def test_a_run_of_a_renamed_workflow_does_not_continue(site: Site) -> None:
     def release(name: str) -> Flow:
         flow = site.app().workflow(name)
@@ -557,8 +546,6 @@ async def test_a_plan_warns_if_a_new_name_comes_with_a_renamed_queue(site: Site)
     assert "would run beside the new one" in doubt.problem
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("is_changed", [False, True])
 async def test_a_plan_replays_a_scheduled_function_that_moves_to_a_renamed_queue(
     site: Site, is_changed: bool
@@ -584,7 +571,6 @@ async def test_a_plan_replays_a_scheduled_function_that_moves_to_a_renamed_queue
     assert ((await site.client.jobs.get(job_id)).status == "completed") != is_changed
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("uses_default_queue", [False, True])
 async def test_an_application_adopts_nothing_from_a_service_in_another_queue(
     site: Site, uses_default_queue: bool
@@ -614,7 +600,6 @@ async def test_an_application_adopts_nothing_from_a_service_in_another_queue(
     assert {*site.ran} == {"web", "mail", "web forgets", "mail forgets"}
 
 
-@pytest.mark.slow
 async def test_a_worker_that_would_run_another_services_schedule_is_refused(site: Site) -> None:
     await site.store_without_owner(web := site.ticking("web"))
     await site.start(web, UnversionedWorker)

@@ -14,7 +14,6 @@ from quorate.wire.applications import VERSION_LABEL
 from tests.quorate.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 
 def with_rule(site: Site, app: Scheduler, rule_id: str = "rule") -> Scheduler:

@@ -10,7 +10,6 @@ from tests.quorate.application_site import Site, site
 from tests.quorate.applications.pipeline_steps import admit, roll_out
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 GENERAL = ("default", 3)
 

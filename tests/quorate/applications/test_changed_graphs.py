@@ -58,7 +58,6 @@ async def until_step(run: Run, step: str, reason: str) -> None:
             await run._workflows.get(run.id, wait=0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "protocol", "difference", "rows"),
     [
@@ -89,7 +88,6 @@ async def test_a_step_fails_with_the_difference_and_is_rerun_with_the_current_gr
             assert (await run.view()).graph_version == after.version
 
 
-@pytest.mark.slow
 async def test_during_a_rolling_deploy_each_step_gets_a_worker_that_fits() -> None:
     async with releases("", "dedupe") as ((old, before), (new, after)), Worker(old), Worker(new):
         for flow, rows in [(before, [1, 1, 2]), (after, [1, 2])] * 4:

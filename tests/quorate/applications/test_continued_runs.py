@@ -15,7 +15,6 @@ from tests.quorate.application_site import Site, site
 from tests.quorate.applications.pipeline_steps import admit, replace_workers, roll_out
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 OPTION = 'workflow("billing", continue_runs=True)'
 SKIPS = ["skipped:billing"]

@@ -12,7 +12,6 @@ from tests.quorate.application_site import Site, site
 from tests.quorate.applications.pipeline_steps import admit, roll_out
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 
 def with_payout(site: Site, **options: Any) -> Scheduler:

@@ -310,7 +310,6 @@ class Model:
             self.check_run(run)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("may_share_tasks")  # Both teams may be in one tenant.
 @pytest.mark.parametrize("seed", first(6, range(1_000)))
 @simulation(nodes=3, **SETTINGS)
@@ -355,7 +354,6 @@ def scheduling(site: Site, kind: str | None) -> Scheduler:
     return app
 
 
-@pytest.mark.matrix(5)
 @pytest.mark.parametrize("is_running", [False, True])
 @pytest.mark.parametrize(
     ("old", "new"), [("job", "workflow"), ("workflow", "job"), ("job", None), ("workflow", None)]
@@ -428,7 +426,6 @@ async def test_a_deploy_leaves_the_runs_of_another_applications_workflow_of_the_
     assert (await run.wait(60)).status == "completed" and site.ran == [("bank", "b")]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("keeps_rule", [True, False])
 @pytest.mark.usefixtures("may_share_tasks")
 async def test_the_job_of_a_rule_stays_with_an_application_that_has_renamed_its_task(
@@ -458,7 +455,6 @@ async def test_the_job_of_a_rule_stays_with_an_application_that_has_renamed_its_
     assert "the code has no task forget" in text
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("old_queue", ["default", "low"])
 @pytest.mark.usefixtures("may_share_tasks")
 async def test_a_plan_checks_the_arguments_in_every_queue_that_the_workers_serve(

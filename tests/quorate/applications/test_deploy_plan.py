@@ -87,7 +87,6 @@ async def test_a_plan_warns_of_calls_that_the_current_code_may_still_make(site: 
         assert not await findings(shipping(site, parameters, queue="low"))
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("old", "arguments", "new", "fits"),
     [
@@ -148,7 +147,6 @@ async def test_a_plan_decodes_the_payloads_of_future_jobs(site: Site) -> None:
     assert await findings(shipping(site, "order: int, fast=False", blind)) == both
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("old", "new", "fits"),
     [("int", "float", True), ("Box", "Reordered", True), ("float", "int", False)],
@@ -199,7 +197,6 @@ async def test_a_plan_warns_that_a_renamed_schedule_loses_its_pause(site: Site) 
     assert not await findings(loading(site, "ingest", id="load"))
 
 
-@pytest.mark.slow
 async def test_a_plan_names_what_refers_to_a_renamed_schedule(site: Site) -> None:
     @(bank := site.app("bank")).cron("* * * * *")
     @bank.task()
@@ -217,7 +214,6 @@ async def test_a_plan_names_what_refers_to_a_renamed_schedule(site: Site) -> Non
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scope", ["task", "queue"])
 async def test_an_alert_on_a_renamed_task_or_queue_is_reported(site: Site, scope: str) -> None:
     def release(name: str) -> Scheduler:

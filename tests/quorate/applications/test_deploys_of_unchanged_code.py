@@ -11,8 +11,6 @@ from quorate.deploys.deploying import deploy
 from quorate.deploys.plan import plan_deploy
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

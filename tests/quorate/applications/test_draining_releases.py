@@ -14,7 +14,6 @@ from quorate.testing import simulated
 from tests.quorate.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 GPU = {"gpu": "yes"}
 

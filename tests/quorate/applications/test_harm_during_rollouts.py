@@ -27,7 +27,6 @@ from tests.quorate.applications.pipeline_steps import (
 )
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 
 async def command(site: Site, line: str) -> int:

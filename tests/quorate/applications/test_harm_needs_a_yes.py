@@ -16,7 +16,6 @@ from tests.quorate.application_site import Site, site
 from tests.quorate.applications.pipeline_steps import admit, code, replace_workers, roll_out
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 Command = Callable[..., Awaitable[tuple[int, str]]]
 

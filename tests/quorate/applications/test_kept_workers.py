@@ -4,12 +4,8 @@ import asyncio
 from collections import Counter
 from typing import Any
 
-import pytest
-
 from quorate import Context
 from tests.quorate.durable.shop_releases import Shop, open_shop
-
-pytestmark = pytest.mark.slow
 
 
 def order_of(shop: Shop, release: str, *events: str, first_step: str = "charge") -> Any:

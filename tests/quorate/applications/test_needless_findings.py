@@ -15,7 +15,6 @@ from tests.quorate.application_site import Site, site
 from tests.quorate.applications.pipeline_steps import admit, findings, replace_workers, roll_out
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 NOTE = "only the application's own schedules and workflows have started"
 

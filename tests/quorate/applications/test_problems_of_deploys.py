@@ -11,7 +11,6 @@ from quorate.deploys.deploying import deploy
 from tests.quorate.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 
 async def kinds(site: Site, after_s: float = 2) -> list[str]:

@@ -14,7 +14,6 @@ from tests.quorate.application_site import Site, site
 from tests.quorate.applications.pipeline_steps import admit, replace_workers, roll_out
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 
 async def states(site: Site) -> dict[str, str]:

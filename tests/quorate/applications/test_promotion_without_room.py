@@ -16,8 +16,6 @@ from quorate.testing import free_port
 from tests.quorate.application_site import Site
 from tests.quorate.applications.pipeline_steps import admit, replace_workers, roll_out
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[Node]:

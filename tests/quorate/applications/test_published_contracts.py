@@ -62,7 +62,6 @@ CALLS = [
 ]
 
 
-@pytest.mark.slow
 async def test_the_schemas_describe_real_jobs(capsys: pytest.CaptureFixture[str]) -> None:
     async with local_node() as url:
         app.use_nodes([url])

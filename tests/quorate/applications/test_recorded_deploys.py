@@ -13,7 +13,6 @@ from quorate.errors import AccessDenied, NotFound, ResultTimeout
 from tests.quorate.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 
 async def states(site: Site) -> dict[str, str]:

@@ -35,7 +35,6 @@ def task_of(declaration: dict[str, Any]) -> DeclaredTaskRequest:
     return msgspec.json.decode(msgspec.json.encode(declaration["task"]), type=DeclaredTaskRequest)
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("annotation", released.annotations())
 def test_an_annotation_keeps_its_digests(annotation: str) -> None:
     ours = released.declaration_of(annotation)
@@ -88,7 +87,6 @@ def use_recorded_contract(app: Scheduler, recorded: dict[str, Any]) -> None:
     )
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("releases", [("v1", "v2"), (None, None)])
 @pytest.mark.parametrize(
     ("annotation", "release", "value"),

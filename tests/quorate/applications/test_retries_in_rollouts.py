@@ -32,7 +32,6 @@ async def start(
     return await site.start(app, release=release, slots=8)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_deployed", [False, True])
 @pytest.mark.parametrize("pause_s", [0, 0.5])
 async def test_retries_reach_the_healthy_workers(

@@ -24,7 +24,6 @@ def shop(url: str, release: str, goes_on: asyncio.Event) -> Scheduler:
     return app
 
 
-@pytest.mark.slow
 async def test_jobs_run_on_the_release_of_their_submitter(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -231,14 +231,12 @@ class Oracle:
         self.check_drain()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(4, range(1_000)))
 @simulation(nodes=3, **SETTINGS)
 async def test_a_history_of_rollouts(cluster: ObservedCluster, seed: int) -> None:
     await judge(cluster, Rollout(cluster, seed))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", first(3, dict.fromkeys([KILLED_IN_ROLLBACK, MANY_UNPROMOTED, *range(500)]))
 )
@@ -247,7 +245,6 @@ async def test_a_history_of_pipelines(cluster: ObservedCluster, seed: int) -> No
     await judge(cluster, Pipelines(cluster, seed))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(3, range(500)))
 async def test_a_history_of_changed_workflows(cluster: ObservedCluster, seed: int) -> None:
     history = WorkflowRollouts(cluster, seed)

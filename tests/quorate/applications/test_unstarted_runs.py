@@ -40,7 +40,6 @@ async def replace_workers(site: Site, old: Flow, new: Flow) -> None:
     await site.start(new._app, release="v2")
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("queue", ["low", "high"])
 async def test_a_run_keeps_its_input_priority_and_keys(site: Site, queue: str) -> None:
     admin = site.app(key=(await site.client.access.init()).key).client
@@ -73,7 +72,6 @@ async def test_a_run_of_a_release_that_is_yet_to_come_keeps_its_graph(site: Site
     assert ((await run.wait(60)).status, site.ran) == ("completed", [7, "report"])
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("is_deployed", "kind", "ran"),
     [(True, int, [7, "report"]), (True, str, [7]), (False, int, [7])],
@@ -92,7 +90,6 @@ async def test_beside_an_old_worker_only_a_deploy_moves_a_run_whose_input_fits(
     assert ((await run.wait(60)).status, site.ran) == ("completed", ran)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("is_accepted", [False, True])
 async def test_a_started_run_waits_unless_the_deploy_has_accepted_its_loss(
     site: Site, is_accepted: bool
@@ -112,7 +109,6 @@ async def test_a_started_run_waits_unless_the_deploy_has_accepted_its_loss(
     assert (await run.view()).status == ("failed" if is_accepted else "running")
 
 
-@pytest.mark.slow
 async def test_an_encrypted_tenant_is_planned_and_moved_without_plain_text(tmp_path: Path) -> None:
     (keys := tmp_path / "keys").write_text(f"{'ab' * 32}\nred={'cd' * 32}\n")
     node = local_node(encryption_key_file=keys, data=tmp_path / "data")

@@ -11,7 +11,6 @@ from quorate.cli import main
 from quorate.testing import local_node
 
 
-@pytest.mark.slow
 async def test_a_trail_is_exported_to_a_file_and_verified_by_a_cluster_admin(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -28,7 +28,6 @@ from tests.quorate.cli.cli_runner import ROOT, run, start, typed
 pytestmark = pytest.mark.usefixtures("forked")
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_submit_show_and_list(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker()
@@ -45,9 +44,7 @@ async def test_submit_show_and_list(observed: ObservedNode, start_worker: StartW
     assert [row["job_id"] for row in listed.json] == ["4", "3"]
 
 
-@pytest.mark.extended
 @pytest.mark.real
-@pytest.mark.slow
 async def test_exit_codes(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker()
     failing = ("submit", "simulate", "--payload", '{"fail_rate": 1}', "--max-retries", "0")
@@ -95,7 +92,6 @@ def test_an_application_is_named_as_python_names_it(
         load_app(written)
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("text", "said"),
@@ -153,7 +149,6 @@ async def test_every_flag_has_a_variable(observed: ObservedNode) -> None:
     ] * 2
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_reads_send_their_consistency_level(observed: ObservedNode) -> None:
     await run(observed, "jobs", "list", "--consistency", "linearizable")
@@ -173,7 +168,6 @@ async def test_reads_send_their_consistency_level(observed: ObservedNode) -> Non
         assert (ended.code, "linearizable" in ended.err) == (2, True)
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_cluster_views(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker(name="me")
@@ -216,7 +210,6 @@ def catches_up(observed: ObservedNode, *member_ids: str) -> None:
     observed.on_answered = promote
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("at_risk")
 async def test_members_come_and_go(
     observed: ObservedNode, capsys: pytest.CaptureFixture[str]
@@ -272,7 +265,6 @@ async def test_a_member_stays_until_the_others_have_its_finished_jobs(
     assert forced.err.startswith("quorate: the node was removed by force: n:2 does not answer")
 
 
-@pytest.mark.slow
 async def test_the_feature_level_is_raised(
     observed: ObservedNode, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -441,7 +433,6 @@ async def test_the_worker_points_the_application_at_its_own_nodes(
     assert list(schedules) == ["often"]
 
 
-@pytest.mark.slow
 async def test_jobs_are_cancelled_and_retried_by_filter(capsys: pytest.CaptureFixture[str]) -> None:
     async def cli(*argv: str) -> tuple[int, Any]:
         code = await asyncio.to_thread(main, [*argv, "--json", "--nodes", url])
@@ -459,7 +450,6 @@ async def test_jobs_are_cancelled_and_retried_by_filter(capsys: pytest.CaptureFi
         assert (await client.stats())["jobs_by_status"]["pending"] == 1
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("command", ["backup list x", "tls show x", "worker"])
 def test_common_options_are_accepted_everywhere_and_shown_where_they_matter(command, capsys):
     """Scripts and service files give them to every command."""
@@ -471,7 +461,6 @@ def test_common_options_are_accepted_everywhere_and_shown_where_they_matter(comm
     assert "--retry-seconds" not in capsys.readouterr().out
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variable", "argv", "is_json"),
     [

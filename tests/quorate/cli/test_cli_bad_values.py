@@ -78,8 +78,6 @@ def no_cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("subprocess.Popen.__init__", refuse)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_no_flag_answers_a_bad_value_with_a_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     root = command_line.build_parser()
     monkeypatch.setattr(command_line, "build_parser", lambda: root)

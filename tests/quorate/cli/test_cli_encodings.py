@@ -47,7 +47,6 @@ async def test_a_result_is_printed_with_escapes(
     assert json.loads(shown.splitlines()[-1]) == ["Grüße", "😀", "a\\b"]
 
 
-@pytest.mark.slow
 async def test_schedules_are_applied_and_listed(
     observed: ObservedNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -28,7 +28,6 @@ async def cli(observed: ObservedNode, *argv: str) -> int:
     return await asyncio.to_thread(main, [*argv, "--nodes", ",".join(observed.urls)])
 
 
-@pytest.mark.slow
 async def test_more_jobs_than_fit_into_memory_are_submitted_in_slices(
     observed: ObservedNode, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,7 +81,6 @@ async def test_too_many_jobs_to_wait_for_are_refused(
 
 
 # The help of `node` comes from the server program.
-@pytest.mark.matrix(6)
 @pytest.mark.parametrize("command", [each for each in COMMANDS if each != "node"])
 def test_each_command_is_found_in_its_file(
     command: str, capsys: pytest.CaptureFixture[str]

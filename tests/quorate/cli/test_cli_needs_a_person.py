@@ -10,8 +10,6 @@ from quorate import Client
 from quorate.testing import local_node
 from tests.quorate.cli.cli_runner import typed
 
-pytestmark = pytest.mark.slow
-
 type Capture = pytest.CaptureFixture[str]
 
 

@@ -43,7 +43,6 @@ def cli(url: str, capsys: pytest.CaptureFixture[str]) -> Cli:
     return run
 
 
-@pytest.mark.slow
 async def test_jobs_behind_an_unknown_one_are_cancelled_too(url: str, cli: Cli) -> None:
     async with Client(url) as client:
         first, second = [(await client.submit("t")).id for _ in range(2)]
@@ -158,7 +157,6 @@ async def test_an_outage_skips_the_remaining_ids(capsys: pytest.CaptureFixture[s
     assert err.endswith("; not tried: 2, 3\n")
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("verb", ["replay", "purge"])
 async def test_unknown_dead_letters_are_reported(cli: Cli, verb: str) -> None:
     code, rows, err = await cli("dlq", verb, "9999", "x")
@@ -167,7 +165,6 @@ async def test_unknown_dead_letters_are_reported(cli: Cli, verb: str) -> None:
     assert "quorate: job x: " in err
 
 
-@pytest.mark.slow
 async def test_more_dead_letters_than_one_answer_has_are_listed(url: str, cli: Cli) -> None:
     async with Client(url) as client:
         jobs = [{"name": "t", "queue_timeout_seconds": 0.001}] * 501
@@ -203,7 +200,6 @@ async def test_a_file_with_a_bad_schedule_changes_nothing(
         assert await client.schedules.list() == []
 
 
-@pytest.mark.slow
 async def test_a_schedule_refused_when_stored_does_not_block_the_others(
     cli: Cli, tmp_path: Path
 ) -> None:
@@ -214,7 +210,6 @@ async def test_a_schedule_refused_when_stored_does_not_block_the_others(
     assert "quorate: schedule b: " in err
 
 
-@pytest.mark.slow
 async def test_a_stored_schedule_whose_time_has_passed_may_stand_in_the_file(
     cli: Cli, tmp_path: Path
 ) -> None:
@@ -235,7 +230,6 @@ async def test_a_duplicate_id_in_a_file_is_refused(
     assert capsys.readouterr().err == f"quorate: {file}: two schedules have the id a\n"
 
 
-@pytest.mark.slow
 async def test_an_entry_without_an_id_is_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -247,7 +241,6 @@ async def test_an_entry_without_an_id_is_named(
     assert capsys.readouterr().err == f"quorate: {file}: schedule 1 (a) has no `name`\n"
 
 
-@pytest.mark.slow
 async def test_changing_one_setting_keeps_the_others(url: str, cli: Cli) -> None:
     async with Client(url) as client:
         await client.upgrade()
@@ -277,7 +270,6 @@ async def test_changing_one_setting_keeps_the_others(url: str, cli: Cli) -> None
     assert (code, "or none" in err) == (2, True)
 
 
-@pytest.mark.slow
 async def test_times_are_taken_as_previews_print_them(cli: Cli) -> None:
     await cli("schedules", "apply", "x", "t", "--cron", "0 9 * * *", "--timezone", "Europe/Berlin")
     start = ("--after", "2024-03-01 00:00 UTC", "--count", "3")
@@ -298,7 +290,6 @@ def test_answered_lists_exactly_the_response_only_fields_of_a_schedule() -> None
     assert answered - asked == READ_ONLY_FIELDS
 
 
-@pytest.mark.slow
 async def test_schedules_that_were_listed_can_be_applied(cli: Cli, tmp_path: Path) -> None:
     """The output of `schedules list` is valid input for `schedules apply --file`."""
     cron = ("--cron", "0 9 * * *", "--window", "22:00-06:00", "--start-at", "2030-01-01T00:00:00Z")
@@ -335,7 +326,6 @@ async def test_a_checkin_reaches_another_node_while_one_is_down(
             assert ((await client.checkins.get("backup")).heard_at is not None) is is_heard
 
 
-@pytest.mark.slow
 async def test_the_dry_run_of_a_cancellation_counts_the_dependents(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

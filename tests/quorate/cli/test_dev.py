@@ -37,8 +37,6 @@ def children_of(pid: int) -> list[int]:
     return found
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.real
 async def test_dev_goes_on_when_one_node_is_killed_and_ends_with_the_last(tmp_path: Path) -> None:
     http, raft = free_range(3), free_range(3)
@@ -84,8 +82,6 @@ async def endless() -> None:
 """
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 async def test_dev_starts_works_and_ends_all_its_children(tmp_path: Path, number: int) -> None:
@@ -134,8 +130,6 @@ async def ship(customer: str) -> str:
 """
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("cells", [1, 2])
 async def test_dev_divides_a_shard_key_among_its_cells(tmp_path: Path, cells: int) -> None:
@@ -183,7 +177,6 @@ def crash(ctx: Context) -> int:
 
 
 @pytest.mark.counts_work
-@pytest.mark.slow
 @pytest.mark.real
 async def test_dev_goes_on_when_a_task_crashes_its_worker(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(CRASHES)
@@ -206,7 +199,6 @@ async def test_dev_goes_on_when_a_task_crashes_its_worker(tmp_path: Path) -> Non
         assert await process.wait() == 0
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_dev_goes_on_when_the_cluster_asks_for_keys(tmp_path: Path) -> None:
     """This is the state after `quorate access init`, when the workers have no key yet."""
@@ -239,7 +231,6 @@ raise SystemExit(3)
 """
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_dev_ends_although_a_dead_worker_has_left_a_process_behind(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(LEAVES_ONE)
@@ -273,7 +264,6 @@ print(add.submit_sync(1).result())
 """
 
 
-@pytest.mark.slow
 @pytest.mark.real
 async def test_dev_names_the_line_that_waits_for_a_job_at_import(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(WAITS_AT_IMPORT)
@@ -310,7 +300,6 @@ def report() -> None: ...
 """
 
 
-@pytest.mark.slow
 @pytest.mark.real
 async def test_dev_lists_the_application_and_its_suggested_command_runs(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(FAILS)
@@ -372,7 +361,6 @@ def test_nodes_with_data_keep_their_ports(tmp_path: Path) -> None:
             dev_cluster.raft_ports(None, 3, tmp_path)
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_dev_runs_a_first_job_and_names_commands_that_work_anywhere(tmp_path: Path) -> None:
     http = free_range(1)
@@ -429,8 +417,6 @@ def half(number: int) -> int:
 """
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("kind", "source"), [("thread", "terminal"), ("process", "pipe"), ("thread", "nothing")]

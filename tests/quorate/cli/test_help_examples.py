@@ -79,7 +79,6 @@ async def busy_node() -> AsyncIterator[str]:
         yield url
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.usefixtures("project")
 @pytest.mark.parametrize("line", lines_of(*ONE_OFF))
 async def test_an_example_succeeds(line: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -127,7 +126,6 @@ def test_an_example_of_a_server_has_valid_flags(line: str) -> None:
     assert build_parser().parse_args(shlex.split(line)[1:]).app == "shop:app"
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_the_help_has_the_examples(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*name.split(), "--help"]) == 0

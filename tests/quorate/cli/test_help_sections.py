@@ -35,7 +35,6 @@ def parsers_under(parser: argparse.ArgumentParser) -> Iterator[LazyParser]:
                 yield from parsers_under(child)
 
 
-@pytest.mark.slow
 def test_every_help_has_all_its_flags_and_the_connection_flags_last() -> None:
     for parser in parsers_under(build_parser()):
         text = parser.format_help()

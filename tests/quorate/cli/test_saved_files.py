@@ -96,7 +96,6 @@ async def test_json_is_known_by_its_beginning(
     assert (await observed.schedule("a"))["schedule"] == "@daily"
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("name", "content", "told"),
     [
@@ -121,7 +120,6 @@ async def test_a_partly_invalid_file_is_refused_as_a_whole(
     assert bodies(observed) == []
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("command", ["submit t", "schedules create t --every 1h"])
 async def test_a_payload_is_read_in_any_unicode_encoding(
@@ -231,7 +229,6 @@ async def test_an_invalid_boolean_variable_fails_only_commands_that_use_it(
     assert bodies(observed) == []
 
 
-@pytest.mark.slow
 async def test_flags_take_every_spelling_of_times_and_durations(
     observed: ObservedNode, cli: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:

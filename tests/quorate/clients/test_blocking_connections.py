@@ -374,7 +374,6 @@ application = get_wsgi_application()
 
 @pytest.mark.counts_work
 @pytest.mark.real
-@pytest.mark.slow
 @pytest.mark.skipif(
     not all(map(find_spec, ("gevent", "gunicorn", "django"))), reason="pip install --group hosts"
 )

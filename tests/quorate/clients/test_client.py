@@ -57,7 +57,6 @@ def batch_sizes(cluster: ObservedCluster) -> list[int]:
     return [len(request.json) for request in cluster.to("/batch")]
 
 
-@pytest.mark.slow
 @simulation()
 async def test_concurrent_submissions_share_requests(
     cluster: ObservedCluster, app: Scheduler
@@ -156,7 +155,6 @@ async def test_a_cancelled_caller_withdraws_only_its_own_job(
     assert cluster.submitted == 3
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("code", ["no_quorum", "outcome_unknown", "not_leader", "overloaded"])
 @simulation()
 async def test_a_cluster_without_a_leader_is_waited_for(
@@ -167,7 +165,6 @@ async def test_a_cluster_without_a_leader_is_waited_for(
     assert cluster.submitted == 1
 
 
-@pytest.mark.slow
 @simulation(nodes=3)
 async def test_the_client_moves_on_when_a_node_is_down(
     cluster: ObservedCluster, app: Scheduler
@@ -195,7 +192,6 @@ async def test_the_client_asks_the_leader_itself(cluster: ObservedCluster, app: 
     assert cluster.asked == [0, 2, 2, 1]
 
 
-@pytest.mark.slow
 @simulation(nodes=3)
 async def test_a_leader_out_of_reach_is_not_asked_again_and_again(
     cluster: ObservedCluster, app: Scheduler
@@ -208,7 +204,6 @@ async def test_a_leader_out_of_reach_is_not_asked_again_and_again(
     assert (cluster.asked, cluster.leader.raft.own_url) == ([0, 1, 1, 1], cluster.urls[0])
 
 
-@pytest.mark.slow
 @simulation(nodes=3)
 async def test_a_silent_leader_is_avoided_for_longer_each_time(
     cluster: ObservedCluster, monkeypatch: pytest.MonkeyPatch
@@ -334,7 +329,6 @@ async def test_handles_wait_and_raise_what_happened(
     assert await good.result(timeout=5) == {"execution_time_ms": 1}
 
 
-@pytest.mark.slow
 @simulation()
 async def test_a_crowd_of_waiters_shares_requests(cluster: ObservedCluster, app: Scheduler) -> None:
     handles = await app.submit_many([("simulate", {"execution_time_ms": 1})] * 400)
@@ -347,7 +341,6 @@ async def test_a_crowd_of_waiters_shares_requests(cluster: ObservedCluster, app:
     assert {view.status for view in views} == {"completed"}
 
 
-@pytest.mark.slow
 @simulation()
 async def test_one_of_many_waiters_can_give_up(cluster: ObservedCluster, app: Scheduler) -> None:
     handles = await app.submit_many([("simulate", None)] * 80)
@@ -487,7 +480,6 @@ async def test_a_wait_ends_at_its_timeout_after_several_polls(
     assert loop.time() - began_s == pytest.approx(45, abs=0.5)  # in virtual time
 
 
-@pytest.mark.slow
 @simulation()
 async def test_a_purge_in_parts_counts_all_its_jobs(
     cluster: ObservedCluster, app: Scheduler

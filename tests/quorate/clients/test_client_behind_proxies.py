@@ -191,7 +191,6 @@ assert SyncClient().stats()
 
 
 @pytest.mark.real
-@pytest.mark.slow
 async def test_long_polls_fit_the_timeout_of_haproxy(quorate_node: str, tmp_path: Path) -> None:
     (port,) = free_ports(1)
     config = f"""

@@ -201,7 +201,6 @@ def test_the_exception_of_a_signal_handler_reaches_the_caller(
         signal.signal(signal.SIGUSR1, previous)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_contended", [False, True])
 async def test_a_lock_is_released_wherever_its_user_is_cancelled(is_contended: bool) -> None:
     async def use(name: str) -> None:

@@ -122,7 +122,6 @@ finally:
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "program", [HALF_PREPARED, HALF_IMPORTED, LOCKS_HELD], ids=["decoder", "import", "locks"]
 )
@@ -133,7 +132,6 @@ def test_a_fork_while_another_thread_is_inside_the_client(quorate_node: str, pro
 GEVENT_PATCH = "from gevent import monkey; monkey.patch_all()"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("earlier_uses", [0, 1])
 @pytest.mark.parametrize(
     "start", ["", pytest.param(GEVENT_PATCH, marks=needs("gevent"))], ids=["threads", "gevent"]
@@ -270,7 +268,6 @@ print(len({descriptors_after_one_client() for _ in range(5)}))
     assert run(GEVENT_RUNNER + program) == "1"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "start", ["", pytest.param(GEVENT_PATCH, marks=needs("gevent"))], ids=["threads", "gevent"]
 )
@@ -300,7 +297,6 @@ next(generator)
     assert run(start + program, quorate_node) == "closed"
 
 
-@pytest.mark.extended
 @needs("gevent")
 @pytest.mark.parametrize("first_use", ["runner.loop", ""], ids=["before exit", "in exit handler"])
 def test_the_loop_thread_is_outside_greenlets_when_the_interpreter_ends(first_use: str) -> None:

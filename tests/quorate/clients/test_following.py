@@ -57,7 +57,6 @@ def members(cluster: ObservedCluster) -> Members:
     return Members(cluster)
 
 
-@pytest.mark.slow
 @simulation(nodes=3)
 async def test_an_idle_client_learns_who_the_members_are(
     cluster: ObservedCluster, members: Members
@@ -92,7 +91,6 @@ async def test_member_discovery_tries_the_next_node_without_a_pause(
         await cluster.until(lambda: cluster.to("/v1/cluster/members"))
 
 
-@pytest.mark.slow
 @simulation()
 async def test_an_idle_client_costs_one_long_poll(cluster: ObservedCluster) -> None:
     async with Client(cluster.urls) as client:
@@ -116,7 +114,6 @@ async def test_an_address_where_another_node_answers_is_not_used(
     assert 2 in cluster.asked
 
 
-@pytest.mark.slow
 @simulation(nodes=3)
 async def test_a_client_without_follow_members_uses_only_its_given_nodes(
     cluster: ObservedCluster,
@@ -162,7 +159,6 @@ async def test_a_worker_finds_members_that_it_was_not_given(
     assert (await handle.wait(60)).status == "completed"
 
 
-@pytest.mark.slow
 def test_a_worker_logs_an_outage_at_growing_intervals(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -18,7 +18,6 @@ async def app() -> AsyncIterator[Scheduler]:
         await scheduler.close()
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_jobs_end_in_every_way(app: Scheduler, protocol: Literal["stream", "poll"]) -> None:
     started = asyncio.Event()
@@ -48,7 +47,6 @@ async def test_jobs_end_in_every_way(app: Scheduler, protocol: Literal["stream",
         assert (await handle.cancel()).status == "cancelled"
 
 
-@pytest.mark.slow
 async def test_a_batch_and_its_views(app: Scheduler) -> None:
     handles = await app.submit_many([("simulate", {"execution_time_ms": 0})] * 300)
     async with Worker(app, slots=8):

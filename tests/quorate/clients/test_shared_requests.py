@@ -33,7 +33,6 @@ async def test_jobs_that_fit_alone_are_taken_however_many_come_at_once() -> None
         assert (await client.queues.get("default")).ready == 806
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("text", [b'{"a":', b"", b"\xff", b"[" * 950 + b"]" * 950])
 async def test_invalid_json_fails_only_its_own_job(text: bytes) -> None:
     async with local_node() as url, Client(url, retry_seconds=5) as client:
@@ -82,7 +81,6 @@ async def test_a_partly_accepted_submit_many_reports_the_accepted_jobs(
         assert (await client.queues.get("default")).ready == 2
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     "text", [b'{"a":', b"", b"\xff", b'"\\ud800"', b"[" * 950 + b"]" * 950, b"[" * 3_000]
 )
@@ -99,7 +97,6 @@ async def test_invalid_json_in_a_batch_is_reported_by_its_index(text: bytes) -> 
         assert [job.payload for job in found] == [*range(5)]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "text",
     [b'1},{"name":"other"', b'1,"queue":"other"', b"1,2", b'{"n":1}},{"name":"other","tags":["a"]'],

@@ -65,7 +65,6 @@ async def write(session: aiohttp.ClientSession) -> bytes:
         return await response.read()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("check_timeout", ["3s"])  # The healthy nodes may stall too.
 async def test_no_write_goes_to_a_frozen_node(
     nodes: list[CannedNode], session: aiohttp.ClientSession
@@ -87,7 +86,6 @@ async def test_no_write_goes_to_a_node_that_is_not_ready(
     assert {*nodes[0].routes} == {CHECK}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("check_timeout", ["3s"])
 async def test_without_a_ready_node_a_frozen_one_is_still_left_out(
     nodes: list[CannedNode], session: aiohttp.ClientSession

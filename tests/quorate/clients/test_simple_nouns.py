@@ -110,7 +110,6 @@ async def test_the_client_lists_gets_sets_and_deletes(url: str) -> None:
             await client.gadgets.get("")
 
 
-@pytest.mark.slow
 async def test_one_registration_gives_all_cli_commands(
     url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

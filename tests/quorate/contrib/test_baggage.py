@@ -65,7 +65,6 @@ def test_a_job_gets_only_the_named_entries_of_its_own_submitter(task: Any) -> No
     assert "example.org" not in repr(jobs)
 
 
-@pytest.mark.slow
 async def test_a_function_keeps_its_baggage_through_a_sleep_and_passes_it_on() -> None:
     async with local_node() as url:
         app.use_nodes(url)

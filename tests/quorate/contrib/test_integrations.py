@@ -65,8 +65,6 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[dict[str, A
     return kinds
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.real
 def test_a_trace_goes_from_the_request_into_each_attempt(
     told: dict[str, list[dict[str, Any]]],
@@ -280,8 +278,6 @@ def test_workers_that_do_not_ask_get_payloads_as_they_were_given() -> None:
     assert (plain.payloads, alone.payload) == ([b"null", b"7"], b"null")
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.real
 def test_baggage_and_check_ins_work_on_a_real_worker(told: dict[str, list[dict[str, Any]]]) -> None:
     seen = {(each["task"], each.get("tenant")) for each in told["baggage"]}

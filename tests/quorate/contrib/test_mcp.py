@@ -60,8 +60,6 @@ async def error(session: Any, tool: str, **arguments: Any) -> Any:
     return answer.content[0].text
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_the_default_tools_are_few_and_only_read() -> None:
     async with local_node() as url, Client(url) as client, assistant(url) as session:
         job = await client.submit("send", {"to": "ann"}, metadata={"order": "42"})
@@ -94,7 +92,6 @@ async def test_the_default_tools_are_few_and_only_read() -> None:
         assert (await result(session, "get_job", job_id=job.id))["status"] == "pending"
 
 
-@pytest.mark.extended
 async def test_the_write_flag_adds_the_operator_tools() -> None:
     async with local_node() as url, Client(url) as client, assistant(url, "--write") as session:
         tools = await listed(session)
@@ -117,8 +114,6 @@ async def test_the_write_flag_adds_the_operator_tools() -> None:
         assert "--write --all" in await error(session, "delete_calendar", name="de")
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("flags", [["--all"], ["--all", "--write"]])
 async def test_all_lists_the_other_operations(flags: list[str]) -> None:
     writes = "--write" in flags

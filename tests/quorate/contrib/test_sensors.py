@@ -115,7 +115,6 @@ async def test_an_sql_sensor_waits_for_a_true_value(tmp_path: Path) -> None:
         await check(sensors.sql("shop", "SELECT 1"))
 
 
-@pytest.mark.slow
 async def test_an_sql_sensor_reads_duckdb(tmp_path: Path) -> None:
     pytest.importorskip("duckdb").connect(str(tmp_path / "warehouse.db")).close()
     address = f"duckdb:///{tmp_path}/warehouse.db"
@@ -240,7 +239,6 @@ def test_bad_times_fail_the_job_at_once(app: Scheduler) -> None:
                 arrived.submit_sync(every).result()
 
 
-@pytest.mark.slow
 def test_the_timeout_spans_attempts_and_starts_anew_for_a_retried_dead_letter(
     app: Scheduler,
 ) -> None:
@@ -267,7 +265,6 @@ def test_the_timeout_spans_attempts_and_starts_anew_for_a_retried_dead_letter(
     asyncio.run(live())
 
 
-@pytest.mark.slow
 def test_a_run_waits_for_all_runs_of_another_schedule_on_its_date(app: Scheduler) -> None:
     ends: list[tuple[str, Any, int]] = []
 
@@ -313,7 +310,6 @@ def test_a_failed_run_of_the_other_schedule_can_end_the_wait(app: Scheduler) -> 
             awaits.submit_sync(None, run.nominal_at).result()
 
 
-@pytest.mark.slow
 def test_a_run_waits_until_a_backfill_has_run_the_whole_date(app: Scheduler) -> None:
     @app.task()
     async def upstream() -> None:

@@ -15,8 +15,6 @@ HERE = Path(__file__).parent
 
 
 @pytest.mark.real
-@pytest.mark.slow
-@pytest.mark.extended
 async def test_the_next_worker_reports_a_crash_once(tmp_path: Path) -> None:
     for name in ("sentry_sdk", "opentelemetry.sdk"):
         pytest.importorskip(name, reason=f"{name} is not installed")

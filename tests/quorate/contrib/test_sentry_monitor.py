@@ -17,7 +17,6 @@ from quorate import Context, RetryLater, Scheduler, SyncContext
 from quorate.integrations.sentry import monitor
 from quorate.testing import simulated
 
-pytestmark = pytest.mark.slow
 app = Scheduler("http://127.0.0.1:1", name="shop")
 
 

@@ -10,7 +10,6 @@ from quorate import RetryLater, sensors
 from quorate.application.context import CURRENT, Context
 from quorate.contrib.outbox.database_drivers import database_at
 
-pytestmark = pytest.mark.slow
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
 
 
@@ -22,7 +21,6 @@ def in_a_job() -> Iterator[None]:
     CURRENT.reset(token)
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("server", "lock", "slow"),
@@ -47,7 +45,6 @@ def test_a_server_stops_the_query(
         sensors.sql(url, slow).wait_sync(timeout=1)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("scheme", "driver"), [("sqlite", "sqlite3"), ("duckdb", "duckdb")])
 def test_a_query_on_a_file_is_interrupted(tmp_path: Path, scheme: str, driver: str) -> None:
     pytest.importorskip(driver).connect(str(tmp_path / "shop.db")).close()

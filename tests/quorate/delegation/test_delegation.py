@@ -281,7 +281,6 @@ async def test_lines_are_shown_again_only_where_a_leader_died_with_their_worker(
     assert [stub.log_text() or "" for stub in stubs] == shown
 
 
-@pytest.mark.slow
 async def test_a_secret_that_a_program_returns_is_not_kept(tmp_path: Path) -> None:
     async with local_node(tmp_path / "data", encryption_key="ab" * 32) as url:
         app, engine = Scheduler(url, name="shop"), EngineInMemory()
@@ -304,7 +303,6 @@ async def test_a_secret_that_a_program_returns_is_not_kept(tmp_path: Path) -> No
         await app.close()
 
 
-@pytest.mark.slow
 async def test_a_large_result_is_stored_before_its_end_is_saved(tmp_path: Path) -> None:
     async with local_node() as url:
         app, engine = Scheduler(url, name="shop"), EngineInMemory()

@@ -104,7 +104,6 @@ def test_validation_gives_up_on_an_endlessly_recursive_schema() -> None:
 MANY = list(range(5_000))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "item"),
     [

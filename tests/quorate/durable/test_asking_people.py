@@ -44,7 +44,6 @@ async def opened(app: Scheduler, count: int = 1) -> list[QuestionView]:
     return [*found]
 
 
-@pytest.mark.slow
 async def test_a_function_goes_on_with_what_somebody_answers(app: Scheduler) -> None:
     @app.task()
     async def refund(order: int, ctx: Context) -> list[Any]:
@@ -158,7 +157,6 @@ async def test_a_plain_function_asks_and_a_command_answers(
         assert await handle.result(30) == "5 or so"
 
 
-@pytest.mark.slow
 async def test_an_answer_resumes_a_suspended_function(app: Scheduler) -> None:
     @app.task()
     async def away(ctx: Context) -> list[Any]:
@@ -178,7 +176,6 @@ async def test_an_answer_resumes_a_suspended_function(app: Scheduler) -> None:
         assert await handle.result(30) == [True, 2]
 
 
-@pytest.mark.slow
 async def test_an_erasure_finds_every_notification_of_its_question(app: Scheduler) -> None:
     @app.task()
     async def refund(ctx: Context) -> None:

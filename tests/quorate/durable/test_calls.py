@@ -70,7 +70,6 @@ async def test_a_call_runs_once_and_gives_its_typed_result_to_each_attempt(app: 
         assert found.started_at == found.created_at, "a free worker has it at once"
 
 
-@pytest.mark.slow
 async def test_a_failed_call_fails_again_in_each_attempt_and_can_be_caught(app: Scheduler) -> None:
     runs: list[str] = []
 
@@ -100,7 +99,6 @@ async def test_a_failed_call_fails_again_in_each_attempt_and_can_be_caught(app: 
         assert runs == ["buy", "charge", "buy", "buy", "charge"], "a retry would not help"
 
 
-@pytest.mark.slow
 async def test_the_calls_of_a_function_that_fails_are_undone_the_latest_first(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,7 +175,6 @@ async def test_a_call_that_nobody_awaits_any_more_is_cancelled(app: Scheduler) -
         assert (await app.client.jobs.get(job.id, wait=30)).status == "cancelled"
 
 
-@pytest.mark.slow
 async def test_calls_of_a_tenant_stay_there_whoever_runs_them() -> None:
     async with local_node(encryption_key=f"red={'ab' * 32}") as url:
         async with Client(url) as anybody:
@@ -206,7 +203,6 @@ async def test_calls_of_a_tenant_stay_there_whoever_runs_them() -> None:
         await app.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("patience", [SuspendTimeouts(), LEAVES], ids=["stays", "leaves"])
 async def test_calls_to_a_full_queue_wait_without_holding_a_slot(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, patience: SuspendTimeouts

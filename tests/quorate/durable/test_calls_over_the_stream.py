@@ -8,8 +8,6 @@ from observed_nodes import ObservedCluster, simulation
 from cluster.api.workers import durable_move_frames
 from quorate import Context, Task
 
-pytestmark = pytest.mark.slow
-
 CALLS = 5
 
 

@@ -15,8 +15,6 @@ from quorate.application.durable.step_store_interface import Store, SuspendTimeo
 from quorate.errors import Conflict
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 WAITS = [
     "event",
     "message",

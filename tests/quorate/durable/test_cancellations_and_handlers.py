@@ -64,7 +64,6 @@ async def with_io(ctx: Context, done: list[str], pause: str) -> None:
         await ctx.run("unlock", done.append, "unlock")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "pause"),
     [
@@ -99,7 +98,6 @@ async def test_a_cancellation_interrupts_a_running_clean_up_block(body: Any, pau
     assert [each.status for each in world.jobs] == ["cancelled"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("body", [in_finally, in_gather, in_manager, in_handler])
 async def test_a_deadline_lets_a_running_clean_up_block_finish(body: Any) -> None:
     app, done = Scheduler(name="shop"), list[str]()
@@ -150,7 +148,6 @@ async def test_a_cancellation_does_not_wait_for_a_loop_a_fallback_or_a_task_grou
 # -- a cancellation without clean-up ---------------------------------------------------------------
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("when", ["10s", "10m", "70m"])
 @pytest.mark.parametrize("is_plain", [False, True])
 async def test_a_function_without_clean_up_ends_when_a_worker_has_resumed_it(
@@ -188,7 +185,6 @@ async def test_a_function_without_clean_up_ends_when_a_worker_has_resumed_it(
         assert await job.status() == "cancelled"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("where", ["before", "sleep", "io", "undo"])
 async def test_clean_up_that_a_function_reaches_later_runs(where: str) -> None:
     done: list[str] = []
@@ -246,7 +242,6 @@ async def test_a_job_is_not_retried_after_a_step_in_its_handler() -> None:
     assert world.jobs[0].status == "failed"
 
 
-@pytest.mark.matrix(1)
 async def test_a_job_stops_without_its_patch() -> None:
     app, done, has_patch = Scheduler(name="shop"), list[str](), True
 

@@ -13,8 +13,6 @@ from first_drafts import PLACES, outcome, running
 from quorate import BeginAgain, Context, NonRetryable, Scheduler, SyncContext, current
 from quorate.application.durable.step_store_interface import SuspendTimeouts
 
-pytestmark = pytest.mark.slow
-
 
 async def ended(place: str, function: Any, **options: Any) -> Any:
     async with running(place, lambda app: app.task(name="order", **options)(function)) as app:

@@ -30,8 +30,6 @@ from quorate.extend import StepRecords
 from quorate.testing import local_node
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

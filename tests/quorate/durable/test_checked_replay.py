@@ -74,7 +74,6 @@ def order() -> Order:
 # -- cancellation ----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("end", ["cancel", "deadline"])
 async def test_a_cancellation_follows_the_calls_that_a_release_adds(order: Order, end: str) -> None:
     async def function(ctx: Context) -> None:
@@ -259,7 +258,6 @@ async def test_a_timeout_between_two_polls_stays_expired(order: Order, library: 
     assert (order.done, order.status) == ([0, 1, "refund"], "completed")
 
 
-@pytest.mark.slow
 async def test_a_payment_that_timed_out_at_a_lock_stays_skipped(order: Order) -> None:
     async def pay(lock: asyncio.Lock, number: int) -> None:
         with suppress(TimeoutError):
@@ -280,7 +278,6 @@ async def test_a_payment_that_timed_out_at_a_lock_stays_skipped(order: Order) ->
     assert (order.done, order.status) == ([0], "completed")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["event", "queue", "future", "timer"])
 async def test_waiting_uses_no_retry(order: Order, how: str) -> None:
     async def function(ctx: Context) -> None:
@@ -310,7 +307,6 @@ async def test_waiting_uses_no_retry(order: Order, how: str) -> None:
     assert how in ("future", "timer") or order.world.jobs[0].attempt == 2
 
 
-@pytest.mark.slow
 async def test_a_task_without_a_context_parameter_keeps_its_timeout(order: Order) -> None:
     async def function() -> None:
         with suppress(TimeoutError):
@@ -363,7 +359,6 @@ async def test_a_heartbeat_does_not_fill_the_journal(order: Order) -> None:
 # -- the check -------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_plain", [False, True])
 async def test_a_replay_that_takes_another_branch_stops(order: Order, is_plain: bool) -> None:
     setting = ["refund"]
@@ -405,7 +400,6 @@ async def test_io_may_reorder_the_branches_at_a_semaphore(order: Order) -> None:
     assert sorted(order.done) == [0, 1, 2]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0, 400])
 @pytest.mark.parametrize("releases", [(2, 1, 2), (1, 2, 2), (2, 3, 2)])
 async def test_a_job_takes_one_side_of_a_patch(order: Order, releases: Any, seconds: int) -> None:
@@ -435,7 +429,6 @@ async def test_a_job_takes_one_side_of_a_patch(order: Order, releases: Any, seco
 # -- undo ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("end", ["cancel", "cancel in step", "crash in step", "fail", "complete"])
 async def test_steps_are_undone_in_reverse(order: Order, end: str) -> None:
     errors = [ConnectionError()]
@@ -463,7 +456,6 @@ async def test_steps_are_undone_in_reverse(order: Order, end: str) -> None:
     assert order.status == {"fail": "failed", "complete": "completed"}.get(end, "cancelled")
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("is_plain", [False, True])
 async def test_undos_continue_after_a_crash_and_a_retry_repeats_their_steps(
     order: Order, is_plain: bool
@@ -539,7 +531,6 @@ async def test_a_cancelled_job_does_not_pass_a_wait_that_was_removed(order: Orde
     assert (order.done, order.status) == (["charge", "refund"], "cancelled")
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("how", ["returns", "plain", "raises", "new release"])
 async def test_a_replay_that_ends_early_loses_no_undo(order: Order, how: str) -> None:
     is_broken = False
@@ -567,7 +558,6 @@ async def test_a_replay_that_ends_early_loses_no_undo(order: Order, how: str) ->
     assert (order.done, order.status) == (["refund"], "cancelled")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("recurs", [False, True])
 async def test_a_job_does_not_ship_after_an_interrupted_refund(order: Order, recurs: bool) -> None:
     async def function(ctx: Context) -> None:
@@ -620,7 +610,6 @@ async def test_a_step_is_undone_although_its_task_group_cancels_it(order: Order)
     assert sorted(order.done) == ["car", "hotel", "undo"]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("is_woken", [False, True])
 async def test_a_refunded_job_is_replayed_only_for_its_undos(
     order: Order, is_woken: bool, monkeypatch: pytest.MonkeyPatch
@@ -653,7 +642,6 @@ async def test_a_refunded_job_is_replayed_only_for_its_undos(
         assert await order.job.status() == "failed" and "no stock" in await order.errors()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", ["step", "publish", "sleep"])
 async def test_a_job_does_not_ship_after_half_of_a_handler(order: Order, first: str) -> None:
     async def function(ctx: Context) -> None:
@@ -675,7 +663,6 @@ async def test_a_job_does_not_ship_after_half_of_a_handler(order: Order, first: 
     assert (order.done, order.status) == (["charge", "refund"], "failed")
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("pause", [None, slow_io, asyncio.sleep])
 async def test_a_cancelled_job_starts_no_step_in_place_of_a_saved_step(
     order: Order, pause: Any
@@ -705,7 +692,6 @@ async def test_a_cancelled_job_starts_no_step_in_place_of_a_saved_step(
     assert (order.done, order.status) == (["card", "refund"], "cancelled")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [False, True])
 async def test_a_cancellation_reaches_saved_work_behind_a_lock(
     order: Order, is_shared: bool
@@ -730,7 +716,6 @@ async def test_a_cancellation_reaches_saved_work_behind_a_lock(
     assert (order.done, order.status) == (["1", "0"], "cancelled")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("returns", [False, True])
 async def test_skipping_a_step_with_an_undo_stops_the_job(order: Order, returns: bool) -> None:
     setting = ["card"]

@@ -106,7 +106,6 @@ def booking(done: list[str]) -> Scheduler:  # noqa: PLR0915 -- a list of small t
     return app
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "where"),
     [
@@ -132,7 +131,6 @@ async def test_clean_up_steps_run_once_and_are_saved(task: str, where: str) -> N
     assert task == "caller" or {*CLEAN_UP} <= {str(step.name) for step in steps}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("task", "where"), [("with_finally", "step"), ("plain", "thread")])
 async def test_a_worker_that_stops_runs_no_clean_up(task: str, where: str) -> None:
     done: list[str] = []
@@ -146,7 +144,6 @@ async def test_a_worker_that_stops_runs_no_clean_up(task: str, where: str) -> No
     assert done == ["reserve", "ship", "release", "refund"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["gather", "wait"])
 async def test_every_parallel_branch_cleans_up(how: str) -> None:
     app, done = Scheduler(name="shop"), list[int]()
@@ -174,7 +171,6 @@ async def test_every_parallel_branch_cleans_up(how: str) -> None:
     assert done == [1, 2, 3] and [each.status for each in world.jobs] == ["cancelled"]
 
 
-@pytest.mark.slow
 async def test_a_function_of_an_encrypted_tenant_cleans_up() -> None:
     done, is_waiting = list[str](), asyncio.Event()
     async with local_node(encryption_key=f"red={'ab' * 32}") as url:
@@ -217,7 +213,6 @@ async def test_a_later_cancellation_skips_the_rest_of_the_clean_up() -> None:
     assert done == ["reserve", "release"]
 
 
-@pytest.mark.slow
 async def test_a_failed_clean_up_is_a_dead_letter_that_a_retry_finishes() -> None:
     done: list[str] = []
     app = booking(done)
@@ -233,7 +228,6 @@ async def test_a_failed_clean_up_is_a_dead_letter_that_a_retry_finishes() -> Non
     assert done == ["mended"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("max_retries", [0, 3])
 @pytest.mark.parametrize(
     ("task", "where"),
@@ -274,7 +268,6 @@ async def test_clean_up_runs_when_the_total_timeout_leaves_no_time_for_a_retry()
     assert [each.error_type for each in world.jobs] == ["deadline"]
 
 
-@pytest.mark.slow
 async def test_the_total_timeout_does_not_cut_the_clean_up_of_a_cancelled_job_short() -> None:
     done: list[str] = []
     app = booking(done)
@@ -287,7 +280,6 @@ async def test_the_total_timeout_does_not_cut_the_clean_up_of_a_cancelled_job_sh
     assert [each.status for each in world.jobs] == ["cancelled"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("where", ["step", "sleep"])
 @pytest.mark.parametrize("overlap", ["cancel_other", "terminate_other"])
 async def test_a_run_that_its_schedule_replaces_cleans_up(overlap: Any, where: str) -> None:
@@ -310,7 +302,6 @@ async def test_a_run_that_its_schedule_replaces_cleans_up(overlap: Any, where: s
     assert [each.error_message for each in cancelled] == [REPLACED_TEXT]
 
 
-@pytest.mark.slow
 async def test_a_cancelled_workflow_ends_after_the_clean_up_of_its_jobs() -> None:
     done: list[str] = []
     app = Scheduler(name="shop")
@@ -332,7 +323,6 @@ async def test_a_cancelled_workflow_ends_after_the_clean_up_of_its_jobs() -> Non
     assert done == ["release"]
 
 
-@pytest.mark.slow
 async def test_a_node_keeps_decisions_and_resumes_for_clean_up() -> None:
     done, is_waiting = list[str](), asyncio.Event()
     async with local_node() as url:
@@ -428,7 +418,6 @@ def plain_in_list(ctx: SyncContext, release: Any) -> None:
             each()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "body", [in_class, in_variable, in_generator, in_named_handler, plain_in_class, plain_in_list]
 )
@@ -468,7 +457,6 @@ async def test_locks_and_timeouts_are_no_clean_up() -> None:
         assert [step.kind for step in await app.client.jobs.steps(job.id)] == ["step", "sleep"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["gather", "group", "wait_for", "except", "uninterrupted"])
 async def test_a_cancellation_lets_running_clean_up_finish(how: str) -> None:
     app, done = Scheduler(name="shop"), list[str]()
@@ -516,7 +504,6 @@ async def test_a_cancellation_lets_running_clean_up_finish(how: str) -> None:
     assert done == ["release", "refund"]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("how", ["raises", "in parallel", "times out", "plain"])
 async def test_a_retry_is_refused_after_compensation_for_an_error_outside_steps(how: str) -> None:
     app, done = Scheduler(name="shop"), list[str]()
@@ -554,7 +541,6 @@ async def test_a_retry_is_refused_after_compensation_for_an_error_outside_steps(
     assert done == ["flight", "cancel flight", "fixed", "flight"]
 
 
-@pytest.mark.slow
 async def test_an_automatic_retry_after_clean_up_is_refused() -> None:
     app = Scheduler(name="shop")
 

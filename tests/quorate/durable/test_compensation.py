@@ -166,7 +166,6 @@ def shop(done: list[str]) -> Scheduler:
     return app
 
 
-@pytest.mark.slow
 async def test_a_retry_continues_the_clean_up_after_calls_were_undone() -> None:
     done: list[str] = []
     app = shop(done)
@@ -182,7 +181,6 @@ async def test_a_retry_continues_the_clean_up_after_calls_were_undone() -> None:
     assert done[5:] == ["check"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "again"),
     [
@@ -209,7 +207,6 @@ async def test_a_retry_after_an_undo_repeats_no_step_unless_it_is_told_to(
     assert done[4:] == again
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_left", [False, True])
 async def test_the_clean_up_waits_for_a_cancelled_call_that_has_an_undo(has_left: bool) -> None:
     app, done = Scheduler(name="shop"), list[str]()
@@ -243,7 +240,6 @@ async def test_the_clean_up_waits_for_a_cancelled_call_that_has_an_undo(has_left
     assert done.count("undo") == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_a_plain_call_with_an_undo_is_not_interrupted(
     protocol: Any, monkeypatch: pytest.MonkeyPatch

@@ -56,7 +56,6 @@ async def redeploy(world: World) -> None:
     await world.run("30s")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", LIMITS)
 async def test_a_deadline_that_has_passed_stays_passed(limit: Limit) -> None:
     """The replay does not wait for the timer again, although the event has come meanwhile."""
@@ -337,7 +336,6 @@ async def test_the_retry_of_a_step_waits_for_its_thread() -> None:
     assert [job.error_type for job in world.jobs] == ["TimeoutError"]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("how", ["gather", "gather async", "group", "job timeout"])
 async def test_an_attempt_ends_after_its_steps_and_saves_them(how: str) -> None:
     app, payments = Scheduler(name="shop"), Payments()
@@ -381,7 +379,6 @@ async def test_a_step_whose_name_is_used_again_waits_for_its_earlier_thread() ->
     assert payments.log == ["begins", "ends"]
 
 
-@pytest.mark.slow
 async def test_a_function_that_often_sleeps_does_not_silence_its_worker() -> None:
     app, began = Scheduler(name="shop"), list[int]()
 
@@ -457,7 +454,6 @@ async def by_sleep(work: Awaitable[Any], seconds: float) -> None:
         raise TimeoutError
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("paid_after", ["20s", "50s"])
 @pytest.mark.parametrize(
     "limit", [until_flag, until_semaphore, by_as_completed, by_call_later, by_sleep]
@@ -486,7 +482,6 @@ async def test_a_timer_that_is_not_around_the_call_decides_the_same_way(
     assert done == (["ship"] if paid_after == "20s" else ["refund"])
 
 
-@pytest.mark.slow
 async def test_a_replay_goes_on_after_a_deploy_has_removed_such_a_timer() -> None:
     app, done, has_timer = Scheduler(name="shop"), list[str](), [True]
 

@@ -386,7 +386,6 @@ async def test_a_function_without_an_end_begins_again() -> None:
     assert not job.store.ended and not job.outbox.held
 
 
-@pytest.mark.slow
 async def test_a_replay_of_a_thousand_steps_does_not_repeat_their_log_lines() -> None:
     async def function(ctx: Context) -> int:
         total = 0

@@ -12,8 +12,6 @@ from quorate import Context, NonRetryable, RetryLater, Scheduler, SyncContext
 from quorate.testing import run_task
 from tests.quorate.durable.shop_releases import open_shop
 
-pytestmark = pytest.mark.slow
-
 
 class Declined(NonRetryable):
     pass

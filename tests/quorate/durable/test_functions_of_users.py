@@ -42,7 +42,6 @@ async def test_a_function_may_be_suspended_at_every_wait(function: Function, ret
     assert step.done == once
 
 
-@pytest.mark.matrix(4)
 @pytest.mark.parametrize("idle", ["jump", "leave"])
 @each
 async def test_a_function_may_be_interrupted_after_every_move(

@@ -15,8 +15,6 @@ from quorate.errors import QuorateError
 from quorate.testing import eager
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

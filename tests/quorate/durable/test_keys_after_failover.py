@@ -13,8 +13,6 @@ import pytest
 from quorate import Context, Scheduler, Worker
 from quorate.testing import local_node
 
-pytestmark = pytest.mark.slow
-
 Keys = dict[str, list[str]]
 
 

@@ -10,8 +10,6 @@ from cluster.machine.base.feature_levels import LEVEL_18
 from quorate import Conflict, Context, NonRetryable, Scheduler, SyncContext, current
 from tests.quorate.durable.shop_releases import open_shop
 
-pytestmark = pytest.mark.slow
-
 FREES = [
     "declined",
     "declined in a call",

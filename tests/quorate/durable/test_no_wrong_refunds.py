@@ -14,8 +14,6 @@ from quorate.errors import QuorateError, TaskDefinitionError
 from quorate.testing import eager
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

@@ -251,7 +251,6 @@ def test_the_audit_finds_a_wrong_preview(claim: Previewed, charge: int, faults: 
     assert [each.split()[-1] for each in found] == faults
 
 
-@pytest.mark.slow
 # A simulated kill cannot close the coroutine of a job that has not begun.
 @pytest.mark.filterwarnings("ignore:coroutine 'AttemptTasks.* was never awaited")
 @pytest.mark.parametrize("seed", first(len(TELLING_SEEDS), SEEDS))

@@ -274,7 +274,6 @@ async def test_a_replay_in_a_process_gets_its_cancelled_child(
 
 @pytest.mark.counts_work
 @pytest.mark.real
-@pytest.mark.slow
 async def test_a_cancellation_stops_a_function_that_makes_no_further_call(
     app: Scheduler, module: ModuleType
 ) -> None:

@@ -110,7 +110,6 @@ def check_world(seed: int, weather: str) -> None:
             pytest.fail(reduced(case, faults, seed, weather), pytrace=False)
 
 
-@pytest.mark.slow
 def test_all_forms_mean_the_same_in_plain_asyncio() -> None:
     for case in map(case_of, range(150)):
         if not case.is_plain:
@@ -118,7 +117,6 @@ def test_all_forms_mean_the_same_in_plain_asyncio() -> None:
             assert run_virtual(expected(case)) == run_virtual(expected(simple)), case
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "weather"), [*enumerate(WEATHERS)])
 def test_random_structures(seed: int, weather: str) -> None:
     check_world(seed, weather)

@@ -13,8 +13,6 @@ from quorate.cli.command_line import build_parser
 from quorate.errors import Conflict
 from tests.quorate.durable.shop_releases import Shop, check, open_shop, start
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

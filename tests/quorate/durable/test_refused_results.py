@@ -23,8 +23,6 @@ from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 ADDRESS = IPv4Address("10.0.0.1")  # Only an annotation restores it.
 UNANNOTATED = object()
 REFUSED = {

@@ -15,8 +15,6 @@ from quorate.errors import PayloadInvalid, QuorateError
 from quorate.testing import eager, replay_jobs
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
 NOON_TEXT = "2030-05-01T12:00:00Z"
 HOST = IPv4Address(7)  # It needs an annotation.

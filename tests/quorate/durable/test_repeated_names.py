@@ -21,8 +21,6 @@ from quorate.application.durable.step_names import StepNameError
 from quorate.testing import run_task, survives_interruptions
 from tests.quorate.durable.shop_releases import open_shop
 
-pytestmark = pytest.mark.slow
-
 
 def task_of(function: Any) -> Any:
     return Scheduler(name="shop").task(name="order")(function)

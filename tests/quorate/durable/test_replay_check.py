@@ -12,9 +12,6 @@ from quorate.application.durable.step_store_interface import Store, SuspendTimeo
 from quorate.cli.command_line import run
 from quorate.testing import local_node, replay_jobs
 
-pytestmark = pytest.mark.slow
-
-
 effects: list[str] = []
 
 

@@ -52,7 +52,6 @@ async def test_a_cancellation_waits_for_a_worker_without_a_time_limit() -> None:
     assert done == ["charge", "refund"]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("seconds", [0, 600], ids=["suspended", "in its first step"])
 @pytest.mark.parametrize("how", ["default", "task", "job", "ids", "filter"])
 async def test_only_an_explicit_option_skips_the_clean_up(how: str, seconds: float) -> None:
@@ -72,7 +71,6 @@ async def test_only_an_explicit_option_skips_the_clean_up(how: str, seconds: flo
     assert done == (["charge", "refund"] if how == "default" else ["charge"])
 
 
-@pytest.mark.slow
 async def test_a_task_without_clean_up_is_not_resumed_for_its_deadline() -> None:
     done: list[str] = []
     app = shop(done, clean_up=False, total_timeout="1h")
@@ -96,7 +94,6 @@ async def test_a_deadline_that_ran_no_clean_up_step_can_be_retried() -> None:
         assert await app.handle(job.id).result() == "billed"
 
 
-@pytest.mark.slow
 async def test_losing_workers_during_a_wait_uses_up_no_retries() -> None:
     done: list[str] = []
     app = shop(done, max_retries=0)
@@ -114,7 +111,6 @@ async def test_losing_workers_during_a_wait_uses_up_no_retries() -> None:
     assert done == ["charge", "refund"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("by_hand", [False, True])
 async def test_a_diverged_function_loses_nothing_and_resumes_after_a_fix(by_hand: bool) -> None:
     app, done, is_broken = Scheduler(name="shop"), list[str](), False
@@ -156,7 +152,6 @@ async def test_a_diverged_function_loses_nothing_and_resumes_after_a_fix(by_hand
     assert done == ["book"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("selection", ["1", "--name=order"])
 async def test_the_command_line_can_skip_a_clean_up_that_waits(
     selection: str, capsys: pytest.CaptureFixture[str]

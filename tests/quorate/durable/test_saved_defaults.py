@@ -36,8 +36,6 @@ from quorate.testing import survives_interruptions
 from tests.compare.programs.arguments.validated_defaults import PAYLOADS, Document, Voucher
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

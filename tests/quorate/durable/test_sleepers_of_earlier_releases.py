@@ -38,7 +38,6 @@ def put_to_sleep(commit: str, folder: Path, listen: str) -> list[str]:
 
 
 @pytest.mark.real
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("commit", RELEASES)
 async def test_sleepers_finish_or_clean_up(commit: str, tmp_path: Path) -> None:

@@ -55,7 +55,6 @@ async def metric(app: Scheduler, name: str) -> float:
     return float(re.findall(rf"^{name} (\S+)", await get(app, "/metrics"), re.MULTILINE)[0])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("patience", [SuspendTimeouts(), LEAVES], ids=["stays", "leaves"])
 async def test_new_functions_wait_while_other_jobs_and_woken_functions_go_on(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, patience: SuspendTimeouts
@@ -140,7 +139,6 @@ async def test_a_result_that_does_not_fit_waits_without_its_slot(
     assert paid == [1]
 
 
-@pytest.mark.slow
 async def test_no_dead_letter_is_dropped_unless_a_limit_is_set(app: Scheduler) -> None:
     @app.task(max_retries=0)
     async def work(ctx: Context) -> None:
@@ -155,7 +153,6 @@ async def test_no_dead_letter_is_dropped_unless_a_limit_is_set(app: Scheduler) -
             assert await metric(app, "dead_letters_total") == failed
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("app", [{"dead_letters_max": 1_000}], indirect=True)
 async def test_the_oldest_dead_letters_make_room_for_live_functions(app: Scheduler) -> None:
     @app.task(max_retries=0)
@@ -195,7 +192,6 @@ async def test_a_step_beyond_the_last_one_allowed_does_not_run(
     assert paid == [0, 1, 2]
 
 
-@pytest.mark.slow
 async def test_functions_that_have_all_reached_the_limit_finish_in_turns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

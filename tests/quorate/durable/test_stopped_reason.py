@@ -12,8 +12,6 @@ from quorate.errors import QuorateError
 from quorate.testing import eager
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 CAUSE = r"has stopped.*KeyError: 'typo'"
 
 

@@ -17,7 +17,7 @@ from stored_orders import LISTEN, Orders
 from quorate import Context, Scheduler, Worker
 from quorate.testing import local_node, replay_jobs
 
-pytestmark = [pytest.mark.counts_work, pytest.mark.slow]
+pytestmark = pytest.mark.counts_work
 
 
 @asynccontextmanager

@@ -23,8 +23,6 @@ from quorate import (
 from quorate.clients.resources.workflows import Workflows
 from quorate.testing import eager, replay_jobs, simulated
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("is_first_draft", [False, True])
 async def test_a_replay_long_after_the_job_has_expired_submits_nothing(

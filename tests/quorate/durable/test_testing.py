@@ -331,7 +331,6 @@ async def test_the_durability_check_allows_for_the_records_of_resumed_sleeps(
     await survives_interruptions(naps)
 
 
-@pytest.mark.matrix(4)
 @pytest.mark.parametrize(("function", "returned"), RETURNS)
 async def test_common_asyncio_patterns_pass_the_durability_check(
     function: Function, returned: Any

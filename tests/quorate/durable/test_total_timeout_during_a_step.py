@@ -12,8 +12,6 @@ from quorate import Context, SyncContext
 from quorate.worker.runner import Runner
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

@@ -109,7 +109,6 @@ async def check_routes(
             assert exact(got) == exact(expected), route
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @simulation()
 async def test_random_values_arrive_unchanged(
@@ -122,7 +121,6 @@ async def test_random_values_arrive_unchanged(
     await check_routes(cluster.app, routes, values, seen)
 
 
-@pytest.mark.slow
 async def test_random_values_arrive_unchanged_in_the_test_kit(
     values: list[tuple[Any, Any]],
 ) -> None:
@@ -365,7 +363,6 @@ async def old_worker(app: Scheduler) -> AsyncIterator[None]:
         CAPABILITIES.append(TYPES)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("route", ["step", "checkpoint", "message", "none"])
 async def test_an_old_worker_gets_no_job_with_types(route: str) -> None:
     seen: list[Any] = []
@@ -396,7 +393,6 @@ async def test_an_old_worker_gets_no_job_with_types(route: str) -> None:
     assert exact(seen) == exact([None if route == "none" else PRICE])
 
 
-@pytest.mark.slow
 async def test_a_job_that_runs_on_an_old_worker_takes_no_typed_message() -> None:
     async with encrypted_app() as app:
         task = app.task()(answer)
@@ -408,7 +404,6 @@ async def test_a_job_that_runs_on_an_old_worker_takes_no_typed_message() -> None
             assert await job.request(Status.PAID) == "'paid'"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("route", "advice"),
     [("step", "-> Decimal"), ("state", "cluster upgrade"), ("checkpoint", "str(value)")],

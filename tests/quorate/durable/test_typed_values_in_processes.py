@@ -13,7 +13,7 @@ import pytest
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.extended]
+pytestmark = pytest.mark.real
 
 SCRIPT = """
 import asyncio

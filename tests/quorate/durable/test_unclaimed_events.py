@@ -42,7 +42,6 @@ def clock(app: Scheduler) -> Any:
     return run
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rounds", "expected"),
     [
@@ -66,7 +65,6 @@ async def test_the_next_round_gets_each_event_once(rounds: list[str], expected: 
         assert await job.result() == expected
 
 
-@pytest.mark.slow
 async def test_an_encrypted_tenant_gets_the_event_and_the_log_of_the_next_round() -> None:
     async with local_node(encryption_key=f"red={'ab' * 32}") as url:
         async with Client(url) as anybody:

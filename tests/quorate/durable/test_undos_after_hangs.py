@@ -9,8 +9,6 @@ from first_drafts import running
 
 from quorate import Context, Retry, Scheduler, SyncContext
 
-pytestmark = pytest.mark.slow
-
 
 async def hang() -> None:
     """Ignores every stop, like blocking code, until the worker has abandoned the attempt."""

@@ -10,7 +10,7 @@ import pytest
 from quorate import Worker
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.real, pytest.mark.slow]
+pytestmark = pytest.mark.real
 
 SHOP = """
 import os, signal, time

@@ -9,8 +9,6 @@ from quorate import Context, EndedJob, NonRetryable
 from quorate.testing import simulated
 from tests.quorate.locks.locked_bank import Bank, check_state
 
-pytestmark = pytest.mark.slow
-
 END_S = 5
 IN_ORDER = ["copy", "remove copy", "delete volume"]
 

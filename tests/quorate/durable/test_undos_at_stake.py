@@ -9,8 +9,6 @@ from first_drafts import PLACES, outcome, running
 
 from quorate import Context, EndedJob, NonRetryable, Scheduler
 
-pytestmark = pytest.mark.slow
-
 
 async def typo(ctx: Context) -> None:
     await ctx.run("label", asyncio.sleep, 3)

@@ -13,8 +13,6 @@ from quorate.errors import Conflict, TaskDefinitionError
 from quorate.testing import eager
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 CHARGING_S = 2
 BETWEEN_TRIES_S = 7
 

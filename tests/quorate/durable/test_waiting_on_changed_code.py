@@ -10,8 +10,6 @@ import pytest
 from quorate import Context
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 
 @dataclass
 class Approval:

@@ -35,7 +35,6 @@ print(sorted(name for name in sys.modules if name.startswith("quorate.applicatio
 """
 
 
-@pytest.mark.slow
 async def test_functions_are_suspended_when_their_worker_is_full_or_stops(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -81,7 +80,6 @@ async def test_functions_are_suspended_when_their_worker_is_full_or_stops(
     assert len({worker for worker, _ in entered}) == 2
 
 
-@pytest.mark.slow
 async def test_begin_again_keeps_events_and_forgets_steps() -> None:
     app = Scheduler(name="shop")
     keys: list[str] = []

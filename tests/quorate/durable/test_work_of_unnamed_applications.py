@@ -13,7 +13,7 @@ from shop_of_0_3 import LISTEN, Shop
 
 from quorate.testing import local_node, replay_jobs
 
-pytestmark = [pytest.mark.counts_work, pytest.mark.slow]
+pytestmark = pytest.mark.counts_work
 
 OUTCOMES = {
     "review": ["stopped"],  # Its saved result fits both members of its union.

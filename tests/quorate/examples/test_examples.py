@@ -13,7 +13,6 @@ from quorate.testing import local_node, survives_interruptions
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "prints"),
     [
@@ -37,7 +36,6 @@ async def test_an_example_runs(
         assert text in told
 
 
-@pytest.mark.slow
 async def test_the_daily_pipeline_is_backfilled_and_rerun(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -54,7 +52,6 @@ async def test_the_daily_pipeline_is_backfilled_and_rerun(
         assert database.execute("SELECT count(*), sum(cents) FROM sales").fetchone() == (6, 13_350)
 
 
-@pytest.mark.slow
 async def test_an_agent_pays_its_model_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,7 +71,6 @@ async def test_an_agent_pays_its_model_once(
     assert len(bill.read_text().splitlines()) == 6
 
 
-@pytest.mark.slow
 async def test_an_agent_of_a_framework_pays_its_model_once() -> None:
     pytest.importorskip("pydantic_ai")
     from pydantic_ai.models.test import TestModel

@@ -191,7 +191,6 @@ def test_every_example_has_a_case() -> None:
 
 
 @pytest.mark.real
-@pytest.mark.slow
 @pytest.mark.counts_work
 class TestRestart:
     @pytest.mark.parametrize("module", CASES)

@@ -29,7 +29,6 @@ def examples(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         sys.modules.pop(name, None)
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_django(
     observed: ObservedNode,
@@ -125,7 +124,6 @@ async def test_flask(
     await example.app.close()
 
 
-@pytest.mark.slow
 async def test_fastapi(observed: ObservedNode, start_worker: StartWorker) -> None:
     pytest.importorskip("fastapi")
     service = importlib.import_module("fastapi_service")
@@ -137,7 +135,6 @@ async def test_fastapi(observed: ObservedNode, start_worker: StartWorker) -> Non
         assert (await service.look(job_id))["report"] == "report-2026.pdf"
 
 
-@pytest.mark.slow
 async def test_fastapi_accepts_only_public_ids(observed: ObservedNode) -> None:
     pytest.importorskip("fastapi")
     service = importlib.import_module("fastapi_service")
@@ -149,9 +146,7 @@ async def test_fastapi_accepts_only_public_ids(observed: ObservedNode) -> None:
             await service.look(number)
 
 
-@pytest.mark.extended
 @pytest.mark.real
-@pytest.mark.slow
 @in_own_process  # Sentry patches logging, threads and every HTTP client.
 async def test_sentry(
     observed: ObservedNode, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch

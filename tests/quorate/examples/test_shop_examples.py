@@ -26,7 +26,6 @@ def examples(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         sys.modules.pop(name, None)
 
 
-@pytest.mark.extended
 async def test_photos_are_resized_in_processes(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("PIL")
     photos = importlib.import_module("photos")

@@ -377,7 +377,6 @@ async def test_http_keeps_the_beginning_of_a_long_answer(
     assert 50_000 < len(msgspec.json.encode(output)) < 64 * 1024
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("kind", "encoding", "read"),
     [
@@ -396,7 +395,6 @@ async def test_http_reads_an_answer_in_the_encoding_that_it_names(
     assert (await started(tools, "http", asked))["body"] == read
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("kind", "encoding", "cause"),
     [
@@ -419,7 +417,6 @@ async def test_http_succeeds_without_a_body_that_it_cannot_decode(
         await started(tools, "http", {**asked, "expect_status": 201})
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("code", "final"),
     [

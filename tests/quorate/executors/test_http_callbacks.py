@@ -12,8 +12,6 @@ from quorate import JobFailed, JobRequest, Scheduler, Worker
 from quorate.testing import local_node
 from quorate.wire.webhook_signing import signature_headers
 
-pytestmark = pytest.mark.slow
-
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 
 

@@ -69,7 +69,6 @@ async def command(observed: ObservedNode, text: str) -> dict[str, Any]:
     return await observed.finished(job_id)
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_commands_get_the_limits_and_default_signal_handling(
     observed: ObservedNode, start_worker: StartWorker
@@ -99,7 +98,6 @@ async def test_a_sandbox_writes_temporary_files_only(
     assert not (HERE / "file").exists()
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_process_tasks_get_the_limits(
     observed: ObservedNode,
@@ -123,9 +121,7 @@ async def test_process_tasks_get_the_limits(
     del sys.modules["limited_tasks"]
 
 
-@pytest.mark.extended
 @pytest.mark.real
-@pytest.mark.slow
 async def test_a_job_is_not_charged_for_the_earlier_cpu_time_of_its_process(
     observed: ObservedNode,
     start_worker: StartWorker,

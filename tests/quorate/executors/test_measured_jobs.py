@@ -55,7 +55,6 @@ def in_a_process(size: int) -> None:
     assert len(held) == size
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_jobs_without_a_slot_do_not_pay(
     tmp_path: Path, protocol: Literal["stream", "poll"]
@@ -90,7 +89,6 @@ async def test_jobs_without_a_slot_do_not_pay(
         assert all(each["cpu_seconds"] for cost in costs for each in cost["used"])
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("price", "protocol"), [(None, "stream"), ("0.12/h", "stream"), ("0.12/h", "poll")]

@@ -260,7 +260,6 @@ async def test_plain_functions_run_in_processes_if_the_worker_has_processes_set(
     assert (await observed.finished(await observed.add("plain")))["output"] != os.getpid()
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("options", "pids"),

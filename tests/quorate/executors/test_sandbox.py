@@ -192,9 +192,7 @@ async def run(observed: ObservedNode, command: Any, **more: Any) -> dict[str, An
     return await observed.finished(job_id)
 
 
-@pytest.mark.extended
 @pytest.mark.real
-@pytest.mark.slow
 @needs_landlock
 @pytest.mark.parametrize("user", ["root", "unprivileged"])
 def test_each_access_fails_with_every_mechanism(

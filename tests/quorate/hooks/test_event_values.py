@@ -91,7 +91,7 @@ class Receivers:
             assert exact(value) == exact(wanted), receiver
 
 
-@pytest.mark.parametrize("where", ["stream", pytest.param("poll", marks=pytest.mark.slow), "kit"])
+@pytest.mark.parametrize("where", ["stream", "poll", "kit"])
 async def test_an_event_keeps_its_types_for_every_receiver(where: str) -> None:
     receivers = Receivers()
     async with serving(receivers.app, where):
@@ -99,7 +99,6 @@ async def test_an_event_keeps_its_types_for_every_receiver(where: str) -> None:
         await receivers.check(INVOICE, INVOICE)
 
 
-@pytest.mark.slow
 async def test_random_events_keep_their_types() -> None:
     receivers = Receivers()
     async with serving(receivers.app, "stream"):
@@ -108,7 +107,6 @@ async def test_random_events_keep_their_types() -> None:
             await receivers.check(value, value)
 
 
-@pytest.mark.slow
 async def test_a_class_arrives_as_json_with_typed_fields() -> None:
     receivers = Receivers()
     async with serving(receivers.app, "stream"):
@@ -117,7 +115,6 @@ async def test_a_class_arrives_as_json_with_typed_fields() -> None:
         await receivers.check(sent, [{"content": PRICE, "at": PARIS}, "red"])
 
 
-@pytest.mark.slow
 async def test_below_level_19_an_event_arrives_as_json() -> None:
     app, arrived = Scheduler(name="shop"), []
 
@@ -210,7 +207,6 @@ async def test_a_new_rule_gets_the_types_of_a_kept_event_and_an_edit_keeps_them(
     assert exact(arrived) == exact([INVOICE, INVOICE | {"amount": "free"}])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_first_new", [True, False])
 @pytest.mark.parametrize("route", ["handler", "wait"])
 async def test_a_function_reads_the_same_event_on_every_worker(
@@ -243,7 +239,6 @@ async def test_a_function_reads_the_same_event_on_every_worker(
     assert exact(seen) == exact([INVOICE if is_first_new else AS_JSON] * len(seen))
 
 
-@pytest.mark.slow
 async def test_a_wait_that_has_moved_to_an_old_worker_gets_json() -> None:
     app, seen = Scheduler(name="shop"), []
 

@@ -9,8 +9,6 @@ from quorate import BeginAgain, Context, EndedJob, JobCancelled, NonRetryable, R
 from quorate.testing import eager, simulated
 from tests.quorate.locks.locked_bank import Bank, check_state
 
-pytestmark = pytest.mark.slow
-
 LATEST: dict[str, Any] = {"key": "site", "on_conflict": "cancel_previous"}
 
 

@@ -49,7 +49,6 @@ async def app() -> AsyncIterator[Scheduler]:
         await scheduler.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_a_deferred_job_uses_no_retry_and_resumes_from_its_checkpoint(
     app: Scheduler, protocol: Literal["stream", "poll"]
@@ -88,7 +87,6 @@ async def test_a_process_task_defers_and_resumes_too(
     del sys.modules["flow_tasks"]
 
 
-@pytest.mark.slow
 async def test_another_worker_resumes_an_interrupted_step(app: Scheduler) -> None:
     at = asyncio.Event()
 
@@ -112,7 +110,6 @@ async def test_another_worker_resumes_an_interrupted_step(app: Scheduler) -> Non
         assert await job.result(60) == ["c", "d"]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("reason", ["timeout", "cancelled", "shutdown"])
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_job_knows_why_it_has_to_stop(app: Scheduler, reason: str) -> None:

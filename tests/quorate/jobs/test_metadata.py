@@ -29,7 +29,6 @@ async def of_step(ctx: Context) -> dict[str, str]:
     return await ctx.run("read", ctx.metadata)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_the_jobs_of_an_encrypted_tenant_read_it(protocol: Any) -> None:
     async with encrypted_app() as app:

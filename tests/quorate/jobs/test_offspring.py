@@ -18,7 +18,6 @@ async def app() -> AsyncIterator[Scheduler]:
         await scheduler.close()
 
 
-@pytest.mark.slow
 async def test_retrying_a_parent_reruns_its_failed_children(app: Scheduler) -> None:
     runs: list[str] = []
     is_repaired = False
@@ -56,7 +55,6 @@ async def test_retrying_a_parent_reruns_its_failed_children(app: Scheduler) -> N
         assert sorted(runs) == ["plain", "plain", "read", "write", "write"]
 
 
-@pytest.mark.slow
 async def test_a_retry_finds_child_workflows_that_were_evicted_from_the_state(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,7 +15,6 @@ from quorate.errors import NotFound
 from quorate.testing import local_node
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_job_that_no_worker_knows_says_so(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

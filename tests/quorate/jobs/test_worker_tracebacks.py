@@ -20,8 +20,6 @@ from quorate import (
 )
 from quorate.testing import eager, local_node
 
-pytestmark = pytest.mark.slow
-
 
 def parse_row() -> None:
     raise ValueError("bad row")

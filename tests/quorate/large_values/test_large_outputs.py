@@ -89,7 +89,6 @@ async def url(tmp_path: Path) -> AsyncIterator[str]:
         yield url
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_a_step_gets_six_mebibytes_of_the_one_before(
@@ -200,7 +199,6 @@ async def test_every_kind_of_task_and_no_secret_in_a_file(
     assert [json.loads(each) for each in files] == [["word", *["-" * 1_000] * 3_000]] * 3
 
 
-@pytest.mark.slow
 async def test_outputs_that_a_workflow_inspects_stay_in_the_cluster_up_to_a_limit(
     url: str, tmp_path: Path
 ) -> None:
@@ -302,7 +300,6 @@ async def test_a_store_outage_defers_jobs_and_a_missing_file_fails_them(
     await app.close()
 
 
-@pytest.mark.slow
 async def test_many_jobs_wait_out_a_store_outage_that_is_logged_once(
     url: str, flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -433,7 +430,6 @@ def test_references_to_anything_but_the_stores_outputs_are_refused(
         outputs.fill(json.dumps([{**good, "bytes": STORED_BYTES_MAX // 2 + 1}] * 2).encode())
 
 
-@pytest.mark.slow
 def test_decoding_a_large_value_waits_for_no_garbage_collection() -> None:
     """The collector would scan the decoded objects again and again, and block the event loop."""
     text = b"[" + b'{"a":[]},' * 200_000 + b"{}]"

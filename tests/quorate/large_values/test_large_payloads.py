@@ -147,7 +147,6 @@ async def test_every_way_to_submit_takes_a_large_payload(
     await app.close()
 
 
-@pytest.mark.slow
 async def test_without_a_store_a_large_payload_is_refused_with_a_hint(
     app: Scheduler, tmp_path: Path
 ) -> None:

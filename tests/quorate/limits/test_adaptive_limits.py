@@ -49,7 +49,6 @@ async def overload(seed: int, *, is_durable: bool = False, **limit: Any) -> Outc
     return Outcome(JOBS - len(service.served), service.refused, seconds)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(1, range(50)))
 async def test_an_adaptive_limit_comes_close_to_the_right_fixed_limit(seed: int) -> None:
     fixed = await overload(seed, concurrency=CAPACITY)
@@ -61,7 +60,6 @@ async def test_an_adaptive_limit_comes_close_to_the_right_fixed_limit(seed: int)
     assert adaptive.seconds <= 1.25 * fixed.seconds
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(1, range(10)))
 async def test_durable_functions_survive_the_overload_too(seed: int) -> None:
     outcome = await overload(seed, is_durable=True, concurrency=SLOTS, adaptive=True)
@@ -70,7 +68,6 @@ async def test_durable_functions_survive_the_overload_too(seed: int) -> None:
     assert outcome.refused < JOBS
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", [4, 5, SLOTS])
 async def test_long_jobs_that_keep_the_service_full_let_no_waiting_job_fail(limit: int) -> None:
     app = Scheduler(name="shop")
@@ -91,7 +88,6 @@ async def test_long_jobs_that_keep_the_service_full_let_no_waiting_job_fail(limi
         assert [job.status for job in world.jobs] == ["completed"] * 4
 
 
-@pytest.mark.slow
 async def test_repeated_stray_errors_do_not_lengthen_the_wait_behind_a_long_job() -> None:
     app = Scheduler(name="shop")
 
@@ -119,7 +115,6 @@ async def current(cluster: ObservedCluster, task: str = "call") -> int | None:
     return (await cluster.app.client.task_names.get(task)).current_concurrency
 
 
-@pytest.mark.slow
 @simulation(nodes=3)
 async def test_a_new_leader_keeps_the_lowered_limit(cluster: ObservedCluster) -> None:
     service = OverloadedService(4)
@@ -140,7 +135,6 @@ async def test_a_new_leader_keeps_the_lowered_limit(cluster: ObservedCluster) ->
     assert set(await statuses(handles)) == {"completed"}
 
 
-@pytest.mark.slow
 @simulation()
 async def test_the_limit_returns_to_the_declared_number(cluster: ObservedCluster) -> None:
     service = OverloadedService(2)
@@ -187,7 +181,6 @@ async def test_a_long_job_does_not_hold_up_the_others_after_stray_errors(
     assert job.status == "completed"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(1, range(10)))
 async def test_the_probes_of_a_broken_worker_do_not_lower_the_limit(seed: int) -> None:
     app = Scheduler(name="shop")
@@ -300,7 +293,6 @@ async def test_a_function_that_sleeps_after_its_step_raises_the_limit(
     assert await current(cluster) == 2
 
 
-@pytest.mark.slow
 @simulation()
 async def test_the_steps_of_a_job_have_twenty_free_tries(cluster: ObservedCluster) -> None:
     tries = []
@@ -324,7 +316,6 @@ async def test_the_steps_of_a_job_have_twenty_free_tries(cluster: ObservedCluste
     assert len(tries) == 30 * 2 + 20
 
 
-@pytest.mark.slow
 @simulation()
 async def test_each_value_of_a_key_adapts_by_itself(cluster: ObservedCluster) -> None:
     services = {"weak": OverloadedService(2), "strong": OverloadedService(8)}

@@ -10,8 +10,6 @@ from quorate.testing import simulated
 from quorate.testing.simulation.process_task_tracking import PROCESS
 from tests.nightly import first
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("wait", ["event", "sleep", "call", "retry"])
 async def test_a_probe_that_waits_lets_another_job_probe(wait: str) -> None:

@@ -11,7 +11,6 @@ import pytest
 from quorate import Argument, Scheduler
 from quorate.testing import simulated
 
-pytestmark = pytest.mark.slow
 BERLIN = ZoneInfo("Europe/Berlin")
 
 

@@ -9,7 +9,6 @@ from quorate.cli import main
 from quorate.testing import local_node
 
 
-@pytest.mark.slow
 async def test_the_lists_show_the_current_value(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

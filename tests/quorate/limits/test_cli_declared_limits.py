@@ -10,7 +10,6 @@ from quorate.cli import main
 from quorate.testing import local_node
 
 
-@pytest.mark.slow
 async def test_the_lists_show_both_values(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -43,7 +42,6 @@ async def test_the_lists_show_both_values(
         await app.close()
 
 
-@pytest.mark.slow
 async def test_the_commands_show_and_override_a_budget(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

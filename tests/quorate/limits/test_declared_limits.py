@@ -26,7 +26,6 @@ from tests.quorate.limits.limited_service import (
 )
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 
 async def test_a_backlog_from_before_the_first_worker_keeps_the_limit(site: Site) -> None:

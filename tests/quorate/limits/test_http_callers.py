@@ -13,8 +13,6 @@ from quorate.application.manifest import manifest_of
 from quorate.errors import TaskDefinitionError
 from quorate.testing import local_node
 
-pytestmark = pytest.mark.slow
-
 app = Scheduler(name="shop")
 
 

@@ -20,7 +20,6 @@ from quorate.testing import eager
 from tests.quorate.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 METERED: dict[str, Any] = {"keys": {"customer": Argument("customer")}, "costs": {"customer": 400}}
 MONTHLY = "1000/month"

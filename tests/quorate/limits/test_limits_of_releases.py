@@ -26,7 +26,6 @@ from tests.quorate.limits.limited_service import (
 )
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 ON_EACH_SUBJECT = pytest.mark.parametrize("on", ["task", "key", "value"])
 UNLIMITED = 8  # the number of jobs that `peak_of` submits

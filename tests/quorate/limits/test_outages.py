@@ -71,7 +71,6 @@ def unavailable() -> HTTPError:
     return HTTPError("/", 503, "Service Unavailable", Message(), None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize("case", ["breaker", "no breaker", "not retryable", "turned off"])
 async def test_jobs_outlast_an_outage_only_behind_a_breaker(protocol: Any, case: str) -> None:

@@ -16,7 +16,6 @@ from quorate.worker.actual_cost_reporting import CostReporter
 from tests.quorate.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 KEYS = {"tokens": "model"}
 ESTIMATE = {"tokens": 500}

@@ -18,7 +18,6 @@ from tests.quorate.application_site import Site, site
 from tests.quorate.limits.limited_service import finish
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 KEYS = {"api": "mail"}
 LIMITS = ["declared task", "declared key", "task", "key", "queue"]

@@ -10,8 +10,6 @@ from quorate import Context, Deadlock, EndedJob, SyncContext
 from quorate.testing import simulated
 from tests.quorate.locks.locked_bank import Bank, check_state
 
-pytestmark = pytest.mark.slow
-
 
 class Accounts(Bank):
     def __init__(self) -> None:

@@ -81,7 +81,6 @@ async def test_deadlocks_on_locks_taken_inside_tasks(app: Scheduler) -> None:
             assert await (await task.submit()).result(60) == "Deadlock"
 
 
-@pytest.mark.slow
 async def test_a_lock_that_a_concurrent_coroutine_releases_is_no_deadlock(app: Scheduler) -> None:
     @app.task()
     async def child() -> str:
@@ -124,7 +123,6 @@ async def test_a_wait_for_a_lock_with_a_timeout_is_no_deadlock(app: Scheduler) -
         assert await (await parent.submit(locks=["db"])).result(60) == "locked"
 
 
-@pytest.mark.slow
 async def test_a_wait_for_a_result_with_a_timeout_is_no_deadlock(app: Scheduler) -> None:
     @app.task()
     async def grandchild() -> str:
@@ -146,7 +144,6 @@ async def test_a_wait_for_a_result_with_a_timeout_is_no_deadlock(app: Scheduler)
         assert await app.handle(job_id).result(60) == "done"
 
 
-@pytest.mark.slow
 async def test_a_second_attempt_finds_what_the_first_has_begun(app: Scheduler) -> None:
     """The failed attempt releases the lock, so the child can run."""
 
@@ -162,7 +159,6 @@ async def test_a_second_attempt_finds_what_the_first_has_begun(app: Scheduler) -
         assert await (await parent.submit(locks=["db"])).result(60) == "done"
 
 
-@pytest.mark.slow
 async def test_a_job_that_calls_itself_too_often(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -189,7 +185,6 @@ async def test_a_job_that_calls_itself_too_often(
         assert await (await nested.submit(9)).result(60) == 9
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_wait_with_a_timeout_does_not_raise_too_many_waiting(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
@@ -215,7 +210,6 @@ async def test_a_wait_with_a_timeout_does_not_raise_too_many_waiting(
         assert await app.handle(job_id).result(60) == "done"
 
 
-@pytest.mark.slow
 async def test_parents_that_fill_a_limited_queue_still_finish(app: Scheduler) -> None:
     """The parents use up the concurrency that their children need. One parent's attempt fails, and
     its retry finds the children by their keys."""

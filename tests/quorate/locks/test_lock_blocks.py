@@ -8,8 +8,6 @@ from quorate import Context, Retry, SyncContext
 from quorate.testing import simulated
 from tests.quorate.locks.locked_bank import Bank, check_state
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("kind", ["plain", "async"])
 @pytest.mark.parametrize("seconds", [4, 70])

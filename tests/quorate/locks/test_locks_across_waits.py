@@ -21,8 +21,6 @@ from quorate.testing import simulated
 from tests.nightly import first
 from tests.quorate.locks.locked_bank import Bank, Refused, check_state
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def bank() -> Bank:

@@ -9,8 +9,6 @@ from quorate import Context, EndedJob, NonRetryable, Retry, RetryLater
 from quorate.testing import simulated
 from tests.quorate.locks.locked_bank import Bank, check_state
 
-pytestmark = pytest.mark.slow
-
 
 class Shop(Bank):
     def __init__(self) -> None:

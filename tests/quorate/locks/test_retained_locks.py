@@ -17,8 +17,6 @@ from tests.nightly import first
 from tests.quorate.application_site import Site
 from tests.quorate.locks.locked_bank import Refused, check_state
 
-pytestmark = pytest.mark.slow
-
 GUARDS: dict[str, dict[str, Any]] = {
     "lock": {"locks": ["account"]},
     "declared task": {"concurrency": 1},

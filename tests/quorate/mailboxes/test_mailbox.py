@@ -105,7 +105,6 @@ async def until_receiving(handle: Handle[Any], topic: str = "default") -> None:
             pass  # No sleep is needed, because each request takes some time.
 
 
-@pytest.mark.slow
 async def test_requests_state_and_rejections(live: Scheduler) -> None:
     handle = await live.submit(account.name, key="ann")
     await handle.send(Deposit(5))
@@ -133,7 +132,6 @@ async def test_requests_state_and_rejections(live: Scheduler) -> None:
         await live.messages.send(ByKey(account, "ann"), Deposit(1))
 
 
-@pytest.mark.slow
 async def test_concurrent_senders_start_one_job_that_begins_again(live: Scheduler) -> None:
     job = account.job(turns=3, key="ann")
     async with Worker(live):
@@ -163,7 +161,6 @@ async def test_plain_and_process_tasks_receive_in_order(live: Scheduler) -> None
             assert await handle.result(60) == [1, 2, 3]
 
 
-@pytest.mark.slow
 async def test_a_waiting_sender_is_told_of_the_end_and_undo_keeps_messages(live: Scheduler) -> None:
     handle = await live.submit(account.name)
     with pytest.raises(ResultTimeout, match="stays in the mailbox"):
@@ -204,7 +201,6 @@ async def test_a_retry_keeps_messages_and_one_from_a_step_gets_them_again(live: 
     assert seen == [["x", "y"]] * 4
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("then", ["receives", "begins again", "returns"])
 async def test_a_cancelled_receive_consumes_nothing(live: Scheduler, then: str) -> None:
     """The node has given the message to the receive, which is cancelled before it returns."""
@@ -319,7 +315,6 @@ async def cancel_receive(ctx: Context, name: str, at: str, topic: str = "default
     assert loser.cancelled()
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("name", ["loser", "other"])
 @pytest.mark.parametrize("at", ["receive", "reject"])
 async def test_a_wrong_message_for_a_cancelled_receive_does_not_fail_the_job(
@@ -344,7 +339,6 @@ async def test_a_wrong_message_for_a_cancelled_receive_does_not_fail_the_job(
     assert await statuses(handle) == ["rejected", "received"]
 
 
-@pytest.mark.slow
 async def test_a_wrong_message_beside_a_step_does_not_fail_the_job(live: Scheduler) -> None:
     """The worker saves the step of another branch, but not the rejection."""
     stalled, worked = list[asyncio.Event](), asyncio.Event()
@@ -369,7 +363,6 @@ async def test_a_wrong_message_beside_a_step_does_not_fail_the_job(live: Schedul
         assert await handle.result(30) == 7
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stays", [True, False])
 @pytest.mark.parametrize("receives", [None, "loser", "other"])
 async def test_a_cancelled_job_reports_the_message_of_a_cancelled_receive(
@@ -399,7 +392,6 @@ async def test_a_cancelled_job_reports_the_message_of_a_cancelled_receive(
     assert await statuses(handle) == ["received" if receives else "undelivered", "undelivered"]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("fails_after", [None, 0, 1, 2])
 @pytest.mark.parametrize("topics", ["aba", "baa", "aab"])
 async def test_a_cancelled_receive_does_not_change_the_order_of_topics(
@@ -466,7 +458,6 @@ async def test_children_inherit_metadata_and_on_request_keys(live: Scheduler) ->
         assert await (await parent.submit()).result(30) == INHERITED
 
 
-@pytest.mark.slow
 async def test_the_command_line(live: Scheduler, capsys: pytest.CaptureFixture[str]) -> None:
     async def quorate(*words: str, code: int = 0) -> str:
         nodes = ("--nodes", live.client.transport.nodes[0])
@@ -494,7 +485,6 @@ async def test_the_command_line(live: Scheduler, capsys: pytest.CaptureFixture[s
 # -- the test kit ----------------------------------------------------------------------------------
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("runner", [run_task, survives_interruptions])
 async def test_a_stub_has_a_mailbox(runner: Callable[..., Any]) -> None:
     stub = ContextStub()
@@ -544,7 +534,6 @@ def test_the_blocking_client_under_eager() -> None:
         assert handle.result() == [1, 2]
 
 
-@pytest.mark.slow
 async def test_the_examples_of_the_manual() -> None:
     page = (Path(__file__).parents[3] / "docs/use/mailboxes.md").read_text(encoding="utf-8")
     files = dict(re.findall(r"```python\n# (\w+)\.py\n(.*?)```", page, re.DOTALL))

@@ -9,7 +9,6 @@ from quorate import BeginAgain, Context, NoReply, Scheduler, SyncContext
 from quorate.testing import eager
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("changes_leader", [False, True])
 @simulation(nodes=3)
 async def test_a_digest_handles_every_message_once_and_in_order(
@@ -71,7 +70,6 @@ async def test_replies_and_handles_follow_their_messages(cluster: ObservedCluste
     assert cluster.submitted == 5
 
 
-@pytest.mark.slow
 @simulation()
 async def test_a_function_that_has_begun_again_hands_over(cluster: ObservedCluster) -> None:
     app = cluster.app
@@ -93,7 +91,6 @@ async def test_a_function_that_has_begun_again_hands_over(cluster: ObservedClust
     assert [await first.result(), await late.result()] == ["a", "b"]
 
 
-@pytest.mark.slow
 @simulation()
 async def test_the_next_job_runs_on_the_release_that_was_deployed_meanwhile(
     cluster: ObservedCluster,

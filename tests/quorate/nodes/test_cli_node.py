@@ -36,7 +36,6 @@ async def start(
     )  # fmt: skip
 
 
-@pytest.mark.extended
 async def test_invalid_settings_exit_with_code_2(tmp_path: Path) -> None:
     process = await start(tmp_path, "node", "--http", "nowhere")
     _, said = await process.communicate()
@@ -49,7 +48,6 @@ async def test_backups_are_read_by_the_server_of_this_installation(tmp_path: Pat
     assert process.returncode == 1 and b"missing.tar" in said
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("is_first", [False, True], ids=["a process", "process 1"])
 async def test_a_node_serves_until_sigterm(tmp_path: Path, is_first: bool) -> None:
     if is_first and not may_unshare():

@@ -60,7 +60,6 @@ async def test_a_bundle_has_all_of_a_living_node_and_says_which_one_is_dead(tmp_
     assert not any(SECRET.encode() in body for body in files.values())
 
 
-@pytest.mark.slow
 async def test_members_are_found_and_only_the_owner_reads_the_file(tmp_path: Path) -> None:
     """The bundle replaces an existing file completely."""
     target = tmp_path / "bundle.tar.gz"

@@ -182,14 +182,12 @@ with submitted(app) as jobs:
 """
 
 
-@pytest.mark.extended
 @pytest.mark.real
 def test_django_submits_after_its_commit() -> None:
     pytest.importorskip("django")
     subprocess.run([sys.executable, "-c", DJANGO], cwd=ROOT, check=True)
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
 def test_the_ends_of_a_django_transaction(

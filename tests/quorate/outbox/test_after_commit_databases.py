@@ -85,7 +85,6 @@ with submitted(app) as jobs:
 
 
 @pytest.mark.real
-@pytest.mark.slow
 @pytest.mark.parametrize("framework", ["sqlalchemy", "django"])
 def test_a_job_exists_exactly_if_its_order_does(postgresql: Any, framework: str) -> None:
     """A SELECT writes the order, and an error on one of the databases is caught afterwards."""

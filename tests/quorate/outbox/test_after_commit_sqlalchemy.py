@@ -24,16 +24,15 @@ from quorate.testing import SubmittedJobs, eager, submitted
 
 app = Scheduler("http://127.0.0.1:1", name="shop")
 INSERT = text("INSERT INTO orders VALUES (1)")
-ON_SERVER = [pytest.mark.real, pytest.mark.extended]
 BLOCKING = [
     "sqlite",
     pytest.param("postgresql+psycopg", marks=pytest.mark.real),
-    pytest.param("postgresql+psycopg2", marks=ON_SERVER),
-    pytest.param("mysql+pymysql", marks=[*ON_SERVER, pytest.mark.needs_program("mariadb")]),
+    pytest.param("postgresql+psycopg2", marks=pytest.mark.real),
+    pytest.param("mysql+pymysql", marks=[*pytest.mark.real, pytest.mark.needs_program("mariadb")]),
 ]
 ASYNC = [
     pytest.param("sqlite+aiosqlite", marks=pytest.mark.real),
-    pytest.param("postgresql+psycopg", marks=ON_SERVER),
+    pytest.param("postgresql+psycopg", marks=pytest.mark.real),
     pytest.param("postgresql+asyncpg", marks=pytest.mark.real),
 ]
 
@@ -296,7 +295,6 @@ def test_a_rollback_by_sqlite_discards_only_the_earlier_jobs(
 
 
 @pytest.mark.parametrize("driver", [BLOCKING[1], BLOCKING[3]])
-@pytest.mark.extended
 def test_the_loser_of_a_deadlock_submits_no_job(jobs: SubmittedJobs, engine: Engine) -> None:
     def insert_other(session: Session, number: int) -> None:
         with suppress(DBAPIError):
@@ -351,7 +349,6 @@ async def test_the_ends_of_an_async_session(
     assert __file__ in closed
 
 
-@pytest.mark.slow
 def test_a_flask_view_that_only_reads_reports_its_job(
     jobs: SubmittedJobs, url: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -372,7 +369,6 @@ def test_a_flask_view_that_only_reads_reports_its_job(
 
 
 @pytest.mark.real
-@pytest.mark.extended
 async def test_a_fastapi_route_that_only_reads_reports_its_job(
     jobs: SubmittedJobs, engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -634,7 +630,6 @@ def test_in_the_test_kit_a_failed_outer_transaction_submits_no_job(
     assert (jobs, len(errors(caplog))) == ([], 1)
 
 
-@pytest.mark.slow
 def test_eager_jobs_of_a_flask_factory_see_the_committed_rows_of_each_site(tmp_path: Path) -> None:
     flask = pytest.importorskip("flask")
     db = pytest.importorskip("flask_sqlalchemy").SQLAlchemy()

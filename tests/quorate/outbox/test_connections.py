@@ -118,7 +118,6 @@ async def test_psycopg2_gives_up_on_a_silent_connection_too(
     assert await any_shop.arrived() == [*range(5)] and "did not answer" in caplog.text
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("address", ["postgresql"], indirect=True)
 async def test_sigterm_ends_a_relay_whose_connection_is_silent(any_shop: Any) -> None:
     program = (

@@ -188,7 +188,6 @@ async def test_a_relay_that_stops_passes_its_batch_on_at_once(
 
 
 @pytest.mark.real
-@pytest.mark.slow
 async def test_keys_keep_their_order_among_relays_that_are_slow_and_lose_answers(
     any_shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

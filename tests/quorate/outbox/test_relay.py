@@ -102,7 +102,6 @@ async def test_a_workflow_refuses_an_outbox_and_names_the_alternative(app: Sched
             workflow.submit_sync(outbox="default")  # type: ignore[arg-type]
 
 
-@pytest.mark.slow
 @given(st.text(st.characters(exclude_categories=["Cs"])))
 def test_every_text_survives_any_database(text: str) -> None:
     given = json.dumps({"a": text}, ensure_ascii=False)

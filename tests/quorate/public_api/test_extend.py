@@ -73,7 +73,6 @@ def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         sys.modules.pop(name, None)
 
 
-@pytest.mark.slow
 async def test_the_example_of_the_manual_runs(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -164,7 +163,6 @@ async def test_a_later_attempt_reads_the_step_records_of_an_earlier_one() -> Non
     assert result == [["run", 1], '"remote-7"', {"team": "data"}]
 
 
-@pytest.mark.slow
 async def test_a_command_uses_the_global_options_through_the_helpers(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -205,7 +203,6 @@ async def test_the_options_of_an_added_task_apply_to_jobs_submitted_by_name(has_
         assert (job.status, job.max_retries, job.timeout_seconds) == ("completed", 0, 70)
 
 
-@pytest.mark.slow
 async def test_a_replaced_or_excluded_task_declares_no_options() -> None:
     extend.add_task("acme_plugin:once")
     async with local_node() as url, Client(url) as client:
@@ -257,7 +254,6 @@ def test_every_bundled_target_exists() -> None:
 ALSO_FOR_BUNDLED = {"job_request", "LoopThread", "SubmitOptions", "to_rfc3339", "to_seconds"}
 
 
-@pytest.mark.slow
 def test_bundled_extensions_import_only_public_names() -> None:
     """`.importlinter` admits the modules that define public names, but these define others too. A
     name is public if its module or `quorate` has it in `__all__`."""
@@ -352,7 +348,6 @@ def private_uses(trees: list[ast.Module], core: Classes, private: set[str]) -> s
     return found
 
 
-@pytest.mark.slow
 def test_bundled_extensions_use_no_private_attribute_of_the_core() -> None:
     def parse(*folders: Path) -> list[ast.Module]:
         paths = chain(*([each] if each.is_file() else each.rglob("*.py") for each in folders))

@@ -4,8 +4,6 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 import quorate
 
 WORDS_MAX = 40
@@ -51,7 +49,6 @@ def part_text(part: ast.expr, constants: dict[str, str]) -> str:
     return "X"
 
 
-@pytest.mark.slow
 def test_no_message_is_long() -> None:
     root = Path(quorate.__file__).parent
     paths = [path for path in root.rglob("*.py") if str(path.relative_to(root)).startswith(PARTS)]

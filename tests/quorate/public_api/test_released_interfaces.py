@@ -9,15 +9,11 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-import pytest
-
 from cluster.api.http.route_table import TABLE
 from cluster.settings import Settings
 from quorate.cli.command_line import build_parser
 
 RELEASED = Path(__file__).with_name("released_interfaces.txt")
-
-pytestmark = pytest.mark.slow
 
 
 def _command_lines(path: str, parser: argparse.ArgumentParser, common: set[str]) -> Iterator[str]:

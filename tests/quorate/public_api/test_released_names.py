@@ -169,7 +169,6 @@ def test_the_manual_and_the_examples_import_only_released_names() -> None:
     assert internal == []
 
 
-@pytest.mark.slow
 def test_the_snapshot_has_the_whole_public_api() -> None:
     """If these names are meant to be public and to stay, run `make api`."""
     for package in OPTIONAL_PACKAGES.values():

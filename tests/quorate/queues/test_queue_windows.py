@@ -15,8 +15,6 @@ from quorate.errors import ValidationError
 from quorate.testing import local_node, simulated
 from tests.quorate.locks.locked_bank import Bank, check_state
 
-pytestmark = pytest.mark.slow
-
 
 class Nights(Bank):
     def __init__(self) -> None:

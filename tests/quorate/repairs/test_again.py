@@ -58,7 +58,6 @@ def named(steps: Any) -> list[tuple[Any, str]]:
     return [(step.name, step.status) for step in steps]
 
 
-@pytest.mark.slow
 async def test_steps_are_listed_and_a_job_is_retried_or_cloned_from_a_step(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -118,7 +117,6 @@ async def test_steps_are_listed_and_a_job_is_retried_or_cloned_from_a_step(
         assert at.done[6:] == ["book"]
 
 
-@pytest.mark.slow
 async def test_bulk_retries_keep_completed_steps() -> None:
     async with shop() as (at, client, _):
         jobs = [(await client.submit("order", max_retries=0)).id for _ in range(2)]

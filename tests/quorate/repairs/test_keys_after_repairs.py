@@ -18,8 +18,6 @@ from quorate.errors import Conflict, QuorateError
 from quorate.testing import local_node
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

@@ -11,8 +11,6 @@ from quorate import BeginAgain, Context, NonRetryable
 from quorate.errors import Conflict
 from tests.quorate.durable.shop_releases import Shop, check, open_shop, start
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

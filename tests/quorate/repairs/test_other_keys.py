@@ -10,8 +10,6 @@ from quorate import Context, EndedJob, Retry, current
 from quorate.errors import Conflict
 from tests.quorate.durable.shop_releases import Shop, check, open_shop, start
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

@@ -15,8 +15,6 @@ from quorate.testing import local_node, simulated
 from quorate.worker.step_store import WorkerStepStore
 from tests.nightly import first
 
-pytestmark = pytest.mark.slow
-
 
 class Provider:
     """A payment provider that answers a known key with its first answer."""

@@ -13,8 +13,6 @@ from quorate.node import Settings
 from quorate.wire.repairs import RepairPreview
 from tests.quorate.durable.shop_releases import Shop, check, open_shop
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

@@ -20,8 +20,6 @@ from quorate import Context, EndedJob, SyncContext, current
 from quorate.errors import Conflict
 from tests.quorate.durable.shop_releases import Shop, check, open_shop, start
 
-pytestmark = pytest.mark.slow
-
 MERGE = """--merge '{"address":"home"}'"""
 BAD = {"address": "bad", "number": 1}
 

@@ -18,8 +18,6 @@ from quorate.errors import Conflict
 from quorate.wire.repairs import RepairPreview
 from tests.quorate.durable.shop_releases import Shop, check, open_shop, start
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

@@ -16,8 +16,6 @@ from quorate.testing import local_node, simulated
 from quorate.worker.step_store import WorkerStepStore
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

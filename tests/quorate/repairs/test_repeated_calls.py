@@ -15,8 +15,6 @@ from quorate.errors import Conflict, JobFailed
 from quorate.testing import free_port
 from tests.quorate.durable.shop_releases import Shop, check, open_shop, start
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

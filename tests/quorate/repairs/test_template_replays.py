@@ -12,8 +12,6 @@ from quorate import Context
 from quorate.errors import Conflict
 from tests.quorate.durable.shop_releases import Shop, check, open_shop
 
-pytestmark = pytest.mark.slow
-
 ROLLBACK = "templates rollback sale --replay-failed"
 
 

@@ -158,7 +158,6 @@ def test_words_and_random_values_of_other_crons() -> None:
     ]  # fmt: skip
 
 
-@pytest.mark.slow
 def test_random_lines_run_when_an_independent_engine_says() -> None:
     rng = Random(7)
     start = datetime(2027, 1, 31, 22, 30, tzinfo=UTC)

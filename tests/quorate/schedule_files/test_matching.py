@@ -3,7 +3,6 @@
 from collections import Counter
 from random import Random
 
-import pytest
 from msgspec.structs import replace
 
 from quorate.contrib.importers.crontab import read
@@ -55,7 +54,6 @@ def edited(rng: Random, lines: list[str]) -> list[str]:
     return lines
 
 
-@pytest.mark.slow
 def test_active_schedules_match_the_files() -> None:
     rng = Random(3)
     for _ in range(60):

@@ -99,7 +99,6 @@ def test_a_scheduler_that_has_not_started_and_functions_that_are_tasks() -> None
     assert again == [first, second]
 
 
-@pytest.mark.slow
 def test_random_cron_triggers_fire_when_apscheduler_says() -> None:
     cron = pytest.importorskip("apscheduler.triggers.cron")
     from quorate.contrib.importers.apscheduler import _timing

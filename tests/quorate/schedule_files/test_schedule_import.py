@@ -59,7 +59,6 @@ async def live(client: Client) -> dict[str, str]:
     return {v.schedule_id: v.payload["command"] for v in views if not v.paused}  # type: ignore[index]
 
 
-@pytest.mark.slow
 async def test_an_import_names_the_flag_that_its_worker_needs(
     url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -70,7 +69,6 @@ async def test_an_import_names_the_flag_that_its_worker_needs(
     assert "`quorate worker --command`" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 async def test_an_edited_line_keeps_its_schedule_and_never_runs_beside_it(
     node: Client, run: Import, tmp_path: Path
 ) -> None:
@@ -107,7 +105,6 @@ async def test_an_edited_line_keeps_its_schedule_and_never_runs_beside_it(
     assert (await live(node)).keys() == first.keys()
 
 
-@pytest.mark.slow
 async def test_an_import_changes_only_what_its_source_has_changed(
     node: Client, run: Import, tmp_path: Path
 ) -> None:
@@ -131,7 +128,6 @@ async def test_an_import_changes_only_what_its_source_has_changed(
     assert {view.queue for view in await node.schedules.list()} == {"web2"}
 
 
-@pytest.mark.slow
 async def test_imports_at_the_same_time_do_not_mix(
     node: Client, run: Import, tmp_path: Path
 ) -> None:
@@ -143,7 +139,6 @@ async def test_imports_at_the_same_time_do_not_mix(
     assert len(await live(node)) == 2
 
 
-@pytest.mark.slow
 async def test_a_machine_in_another_zone_moves_no_times(
     node: Client, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -165,7 +160,6 @@ async def test_a_machine_in_another_zone_moves_no_times(
     assert await zones("UTC", "--timezone", "UTC") == (0, {"UTC"})
 
 
-@pytest.mark.slow
 async def test_a_different_file_replaces_a_source_only_with_replace(
     node: Client, run: Import, tmp_path: Path
 ) -> None:
@@ -182,7 +176,6 @@ async def test_a_different_file_replaces_a_source_only_with_replace(
     assert [*(await live(node)).values()] == ["cd; other"]
 
 
-@pytest.mark.slow
 async def test_a_file_on_a_machine_with_a_new_name_runs_nothing_twice(
     node: Client, run: Import, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -199,7 +192,6 @@ async def test_a_file_on_a_machine_with_a_new_name_runs_nothing_twice(
     assert (await run(file, "--queue", "runner-2"))[0] == 0  # a separate machine's queue
 
 
-@pytest.mark.slow
 async def test_prune_deletes_what_left_this_file_and_nothing_else(
     node: Client, run: Import, tmp_path: Path
 ) -> None:
@@ -222,7 +214,6 @@ async def test_prune_deletes_what_left_this_file_and_nothing_else(
     assert len(await live(node)) == 6
 
 
-@pytest.mark.slow
 async def test_one_bad_line_blocks_the_import_unless_invalid_lines_are_skipped(
     node: Client, run: Import, tmp_path: Path
 ) -> None:
@@ -258,7 +249,6 @@ def cronjob(name: str, schedule: str, **spec: Any) -> dict[str, Any]:
     return {"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": name}, "spec": spec}
 
 
-@pytest.mark.slow
 async def test_named_jobs_are_matched_by_name(node: Client, run: Import, tmp_path: Path) -> None:
     file = tmp_path / "jobs.json"
 
@@ -299,7 +289,6 @@ async def test_named_jobs_are_matched_by_name(node: Client, run: Import, tmp_pat
     assert not (await node.schedules.get("b")).paused
 
 
-@pytest.mark.slow
 async def test_a_refused_change_is_not_reported_as_done(
     url: str, node: Client, run: Import, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -344,7 +333,6 @@ def test_a_dry_run_includes_manual_changes() -> None:
     assert import_runner._timing(step) == {"schedule": "0 3 * * *", **stored}
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("folder", "command"), [("deploy/cron", "php x"), ("spool/cron", "www-data php x")]
 )
@@ -357,7 +345,6 @@ async def test_only_the_spool_directory_rules_out_a_user_column(
     assert [*(await live(node)).values()] == [f"cd; {command}"]
 
 
-@pytest.mark.slow
 async def test_a_cronjob_moves_from_a_worker_to_kubernetes_only_on_request(
     node: Client, run: Import, url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

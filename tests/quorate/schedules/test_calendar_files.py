@@ -193,7 +193,6 @@ def test_an_unreadable_file_is_refused_with_a_fix(
         days(text, **wanted)
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_an_import_keeps_other_days_unless_told(tmp_path: Path) -> None:
     file = tmp_path / "days.csv"

@@ -21,7 +21,6 @@ async def url() -> AsyncIterator[str]:
         yield where
 
 
-@pytest.mark.slow
 async def test_a_client_manages_calendars(url: str) -> None:
     async with Client(url) as client:
         made = await client.calendars.create("xmas", {date(2026, 12, 25): "Christmas"})
@@ -53,7 +52,6 @@ async def test_a_client_manages_calendars(url: str) -> None:
             await client.calendars.put("x", "2026-12-31")
 
 
-@pytest.mark.slow
 async def test_the_cli_manages_calendars(url: str, capsys: pytest.CaptureFixture[str]) -> None:
     made = await typed(
         capsys, url, "calendars", "create", "c", "2026-12-25=Christmas", "2026-12-26"

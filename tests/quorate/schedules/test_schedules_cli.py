@@ -90,7 +90,6 @@ async def test_flags_become_the_fields_of_the_request(observed: ObservedNode, cl
     )
 
 
-@pytest.mark.slow
 async def test_apply_and_change(observed: ObservedNode, cli: Cli) -> None:
     assert await cli("apply", "x", "t", "--every", "5m", "--window", "off_peak") == (
         0,
@@ -109,7 +108,6 @@ async def test_apply_and_change(observed: ObservedNode, cli: Cli) -> None:
     assert (code, "version 3" in out) == (1, True)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("kind", ["toml", "json"])
 async def test_files_are_applied(
     observed: ObservedNode, cli: Cli, tmp_path: Path, kind: str
@@ -138,7 +136,6 @@ async def test_files_are_applied(
     assert sent(observed)[2]["every_seconds"] == 7
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("argv", "text"),
     [
@@ -195,7 +192,6 @@ async def test_the_output_of_next_diff_and_preview(observed: ObservedNode, cli: 
     assert sent(observed)[2] == {"schedule": "30 2 * * *", "timezone": "Europe/Berlin", "count": 10}
 
 
-@pytest.mark.slow
 async def test_runs_beside_the_plan(observed: ObservedNode, cli: Cli) -> None:
     await cli("apply", "x", "t", "--cron", "30 2 * * *")
     assert await cli("trigger", "x", "--payload", "[1]", "--overlap", "allow_all") == (
@@ -223,7 +219,6 @@ async def test_runs_beside_the_plan(observed: ObservedNode, cli: Cli) -> None:
     assert (code, out.splitlines()[0]) == (0, "deleted schedule x")
 
 
-@pytest.mark.slow
 async def test_a_list_shows_triggers_and_how_the_last_runs_went(
     observed: ObservedNode, cli: Cli
 ) -> None:
@@ -276,7 +271,6 @@ async def test_a_workflow_comes_from_a_template_or_a_file(
     assert (code, "--template or --workflow" in out) == (2, True)
 
 
-@pytest.mark.slow
 async def test_waiting_ends_when_an_earlier_date_holds_a_backfill_back(cli: Cli) -> None:
     await cli("create", "t", "--id", "x", "--cron", "@daily", "--depends-on-past")
     await cli("backfill", "x", "2026-03-01", "2026-03-01")

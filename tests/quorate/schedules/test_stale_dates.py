@@ -17,8 +17,6 @@ from quorate.cli import main
 from quorate.errors import Conflict
 from quorate.testing import local_node, simulated
 
-pytestmark = pytest.mark.slow
-
 START = datetime(2026, 5, 3, 23, tzinfo=UTC)
 DAY_1, DAY_2, DAY_3 = (date(2026, 5, number) for number in (4, 5, 6))
 WAIT: dict[str, Any] = {"timeout": "20h", "every": "30m"}
@@ -77,7 +75,6 @@ class Shop:
             check_invariants(snapshot.load(snapshot.dump(state)))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("way", ["yesterday", "interval", "default"])
 async def test_a_rollup_waits_for_the_slices_that_cover_its_interval(way: str) -> None:
     shop = Shop()
@@ -219,7 +216,6 @@ async def test_a_stale_date_that_is_running_is_repeated_afterwards(depends_on_pa
         assert not await shop.dates("balances", "late") + await shop.dates("report", "late")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("days_before", [0, 4], ids=["trimmed_later", "trimmed_before"])
 @pytest.mark.parametrize("keep_runs", [(9, 2, 9), (2, 2, 9), (2, 2, 2)], ids=str)
 @pytest.mark.parametrize("hours", ["0", "0,12"])
@@ -346,7 +342,6 @@ async def test_a_skip_releases_the_dates_that_wait_in_order(
         assert await shop.dates("balances", "late") == []
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("keep_runs", [1, 3, 9])
 @pytest.mark.parametrize("verb", ["rerun_stale", "backfill", "rerun"])
 async def test_a_repair_in_order_stops_at_a_date_that_fails(verb: str, keep_runs: int) -> None:
@@ -392,7 +387,6 @@ async def test_a_retry_is_refused_while_the_previous_date_has_failed(keep_runs: 
             await shop.app.client.workflows.retry(second.workflow_id)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("keep_runs", [1, 9])
 @pytest.mark.parametrize("start", ["orders", "sales"])
 async def test_a_repair_includes_the_users_of_queued_dates(start: str, keep_runs: int) -> None:

@@ -18,8 +18,6 @@ from quorate import Context, Scheduler, sensors
 from quorate.testing import simulated
 from tests.nightly import first
 
-pytestmark = pytest.mark.slow
-
 START = datetime(2026, 5, 3, 23, tzinfo=UTC)
 DAY_1, DAY_2, DAY_3 = (date(2026, 5, number) for number in (4, 5, 6))
 SENSORS = ["interval", "date", "occurrence", "step"]
@@ -348,7 +346,6 @@ async def test_a_wait_counts_if_it_is_marked_before_its_start(way: str, has_data
         assert await shop.dates("stale") == shop.outdated == [DAY_2]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", first(2, range(20)))
 async def test_exactly_the_outdated_reports_are_stale(seed: int) -> None:
     rng = Random(seed)

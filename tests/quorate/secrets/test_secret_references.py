@@ -149,7 +149,6 @@ def test_marking_an_envelope_as_data_keeps_the_value_of_text_that_looks_like_one
     assert json.loads(escape_for_payload(HIGHEST_LEVEL, json.dumps(value).encode())) == value
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("stored", ["plain", "encrypted", "encrypted by an earlier release"])
 async def test_outputs_errors_and_events_that_are_passed_on_stay_text(
     stored: str, monkeypatch: pytest.MonkeyPatch
@@ -418,7 +417,6 @@ VALUES = st.recursive(
 )
 
 
-@pytest.mark.slow
 @settings(max_examples=50)
 @given(VALUES, st.booleans())
 @example({"secret://asecret://b": ""}, False)

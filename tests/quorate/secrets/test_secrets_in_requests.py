@@ -42,7 +42,6 @@ async def until_stored(app: Scheduler, text: str) -> None:
     pytest.fail(f"no job has {text!r}")
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     "way",
     ["submit", "many", "large", "metadata", "workflow", "event", "message", "call", "ask", "again"],
@@ -77,7 +76,6 @@ async def test_a_request_with_the_secret_is_refused(
     assert not [path for path in tmp_path.glob("store/**") if path.is_file()]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     "way",
     [

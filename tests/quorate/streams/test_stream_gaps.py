@@ -8,8 +8,6 @@ import pytest
 from quorate import Context, Gap, Handle
 from tests.quorate.observed_nodes import ObservedCluster, simulation
 
-pytestmark = pytest.mark.slow
-
 
 async def read(job: Handle[Any]) -> list[Any]:
     return [piece async for piece in job.stream()]

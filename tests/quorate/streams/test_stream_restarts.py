@@ -79,7 +79,6 @@ EXPECTED = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_only_interrupted_steps_restart(protocol: Literal["stream", "poll"]) -> None:
     async with local_node() as url:

@@ -21,8 +21,6 @@ from quorate import (
 from quorate.errors import NotFound
 from quorate.testing import eager
 
-pytestmark = pytest.mark.slow
-
 
 async def say(ctx: Context, text: str) -> None:
     await ctx.send(text)

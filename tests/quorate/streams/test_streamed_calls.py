@@ -21,7 +21,6 @@ from quorate import (
 from quorate.wire.parsing.stream_positions import OPEN_CALLS_MAX
 from tests.quorate.observed_nodes import ObservedCluster, simulation
 
-pytestmark = pytest.mark.slow
 WORDS = [f"word {number}" for number in range(10)]
 
 

@@ -45,7 +45,6 @@ async def fails(ctx: Context) -> None:
 EXPECTED = [1, Restart("plan"), 2, "token 1", Restart("answer"), "token 2"]
 
 
-@pytest.mark.slow
 async def test_a_cluster_gives_the_expected_stream() -> None:
     async with local_node() as url:
         app.use_nodes([url])

@@ -19,7 +19,6 @@ def load(shop: Shop, folder: Path, content: str | bytes, types: Any = None, **op
     return shop.copy.execute("SELECT * FROM orders").fetchall()
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("content", "message"),
     [
@@ -51,7 +50,6 @@ def test_a_fault_is_named_with_its_line(
         load(shop, tmp_path, content)
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("values", "expected"),
     [
@@ -71,8 +69,6 @@ def test_numbers_that_would_change_stay_text(
     assert [value for (value,) in found] == (expected or values)
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("content", "options", "expected"),
     [
@@ -97,7 +93,6 @@ def test_unambiguous_files_are_loaded(
     assert load(shop, tmp_path, content, **options) == expected
 
 
-@pytest.mark.slow
 def test_the_end_of_a_large_file_counts_too(shop: Shop, tmp_path: Path) -> None:
     start = "id,a,\n" + f"1,{'x' * 300},\n" * 1500
     assert load(shop, tmp_path, start + "2,y,late\n")[-1] == (2, "y", "late")

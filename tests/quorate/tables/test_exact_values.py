@@ -98,7 +98,6 @@ def test_arrays_pass_through_json(pg: Postgres, tmp_path: Path) -> None:
     assert pg.run("SELECT tags FROM earlier ORDER BY id") == [(["a\\", '"', None, ""],), ([],)]
 
 
-@pytest.mark.slow
 def test_duckdb_types_arrive_in_duckdb_and_parquet(tmp_path: Path) -> None:
     duck(
         tmp_path / "a.db",

@@ -135,7 +135,6 @@ def test_a_target_is_not_replaced_if_every_row_is_rejected(shop: Shop) -> None:
     assert shop.loaded("reason", "quorate_rejected") == []
 
 
-@pytest.mark.slow
 def test_the_file_of_rejected_rows_describes_the_latest_load(
     shop: Shop, tmp_path: Path, caplog: Any
 ) -> None:

@@ -116,9 +116,7 @@ class Places:
         return found
 
 
-@pytest.mark.extended
 @pytest.mark.real
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_values_survive_every_pair_of_formats(seed: int, pg: Postgres, tmp_path: Path) -> None:
     rng, places, tour = Random(seed), Places(pg, tmp_path), TOUR.split()
@@ -209,8 +207,6 @@ def test_binary_values_survive_every_format_that_has_them(
     assert [value for (value,) in pg.run("SELECT v FROM t4 ORDER BY id")] == values
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_text_survives_any_dialect_of_csv(seed: int, tmp_path: Path) -> None:
     rng = Random(seed)

@@ -13,7 +13,6 @@ from quorate.tables import Loaded, copy, copy_async
 from quorate.testing import local_node
 
 
-@pytest.mark.slow
 async def test_a_worker_that_ends_hands_its_load_to_the_next_one(shop: Shop) -> None:
     shop.sell(range(1, 31))
     app = Scheduler(name="shop")

@@ -8,9 +8,6 @@ import pytest
 
 from quorate.testing import local_node
 
-pytestmark = pytest.mark.slow
-
-
 duckdb = pytest.importorskip("duckdb")
 
 

@@ -33,7 +33,6 @@ def read(file: CSV | Path, folder: Path) -> list[Any]:
     return rows_of(folder / "read.db", "FROM rows")
 
 
-@pytest.mark.slow
 def test_loose_types_of_sqlite_become_strict_ones(shop: Shop, tmp_path: Path) -> None:
     shop.database.execute(
         "CREATE TABLE loose (id INTEGER PRIMARY KEY, paid BOOLEAN, price DECIMAL(9, 2), n, "
@@ -59,7 +58,6 @@ def test_loose_types_of_sqlite_become_strict_ones(shop: Shop, tmp_path: Path) ->
     )
 
 
-@pytest.mark.slow
 def test_rows_of_a_warehouse_are_updated_by_their_key(shop: Shop, tmp_path: Path) -> None:
     target = tmp_path / "warehouse.db"
     options: Any = {"by": "at", "key": "id", "batch": 2}
@@ -132,8 +130,6 @@ def test_the_time_24_00_is_copied_exactly_or_refused(postgresql: Database, tmp_p
             copy(f"{postgresql.url}#shifts", f"duckdb:///{tmp_path}/w.db#shifts", **options)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_a_target_file_appears_atomically(shop: Shop, tmp_path: Path) -> None:
     shop.sell(range(1, 31))
     for name in ("orders.parquet", "orders.csv", "orders.csv.gz"):
@@ -151,8 +147,6 @@ def test_a_target_file_appears_atomically(shop: Shop, tmp_path: Path) -> None:
     assert gzip.decompress(path.read_bytes()).startswith(b"id,amount,at\n")
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "options"),
     [
@@ -174,7 +168,6 @@ def test_csv_as_people_save_it(content: str, options: Any, tmp_path: Path) -> No
         assert read(CSV(str(path), **options, **told), tmp_path) == [(1, "Zoë", 3.5), (2, None, 4)]
 
 
-@pytest.mark.slow
 def test_csv_that_can_be_read_in_two_ways(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_bytes("id,name\n1,Zoë\n".encode("cp1252"))
@@ -191,7 +184,6 @@ def test_csv_that_can_be_read_in_two_ways(tmp_path: Path) -> None:
     assert read(path, tmp_path)[0][:2] == ("01234", "01/02/2026")
 
 
-@pytest.mark.slow
 def test_files_go_into_a_warehouse_and_back_without_python(shop: Shop, tmp_path: Path) -> None:
     """The rows pass through Python only if the table needs other types."""
     shop.sell(range(1, 31))

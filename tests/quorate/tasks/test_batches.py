@@ -28,7 +28,6 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.01)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_a_batch_is_larger_than_the_worker_has_slots(
     app: Scheduler, protocol: Literal["stream", "poll"]

@@ -76,7 +76,6 @@ def test_a_mock_with_a_spec_keeps_the_blocking_methods(welcome: Any) -> None:
     assert task.submit_sync(1).id == "7"
 
 
-@pytest.mark.slow
 async def test_fastapi_runs_them_in_the_background(app: Scheduler, observed: ObservedNode) -> None:
     import httpx
     from fastapi import BackgroundTasks, FastAPI

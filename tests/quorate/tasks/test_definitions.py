@@ -170,7 +170,6 @@ def plus(more: int, number: int) -> int:
     return number + more
 
 
-@pytest.mark.slow
 async def test_any_callable_can_be_a_task() -> None:
     async with local_node() as url:
         app = Scheduler(url, name="shop", retry_seconds=5)

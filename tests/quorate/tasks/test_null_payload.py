@@ -147,7 +147,6 @@ async def _told(url: str, path: str, body: Any) -> Any:
         return await answer.json()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_null_arrives_whichever_way_it_goes(protocol: Literal["stream", "poll"]) -> None:
     async with local_node() as url:
@@ -211,7 +210,6 @@ async def test_null_arrives_whichever_way_it_goes(protocol: Literal["stream", "p
         await app.close()
 
 
-@pytest.mark.extended
 @pytest.mark.real
 async def test_null_reaches_a_function_in_a_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

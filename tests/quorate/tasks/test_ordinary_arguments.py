@@ -32,7 +32,6 @@ async def connected() -> AsyncIterator[Scheduler]:
         await app.close()
 
 
-@pytest.mark.slow
 async def test_none_reaches_an_unannotated_parameter(connected: Scheduler) -> None:
     seen = []
 
@@ -87,7 +86,6 @@ def test_an_import_for_type_checkers_is_named(shop: Scheduler) -> None:
         archive.signature()
 
 
-@pytest.mark.slow
 async def test_a_result_without_json_says_that_the_work_is_done(connected: Scheduler) -> None:
     @connected.task()
     def create():
@@ -102,7 +100,6 @@ async def test_a_result_without_json_says_that_the_work_is_done(connected: Sched
     assert message in view.error_message
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("zone", [ZoneInfo("Europe/Berlin"), UTC])
 async def test_a_schedule_takes_a_time_zone_object(connected: Scheduler, zone: Any) -> None:
     @connected.cron("0 3 * * *", timezone=zone)

@@ -217,7 +217,6 @@ async def test_a_submission_that_was_never_awaited_says_so(
     assert told() == []
 
 
-@pytest.mark.slow
 def test_the_generated_types_of_the_blocking_client_are_current() -> None:
     """After a change of `Client` or `Context`: python tests/quorate/make_sync_types.py"""
     assert make_sync_types.TARGET.read_text(encoding="utf-8") == make_sync_types.text()

@@ -55,7 +55,6 @@ class Orders(unittest.TestCase):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.real
 def test_the_small_services_pass_their_tests(tmp_path: Path) -> None:
     names = ("tasks.md", "testing.md", "functions.md")

@@ -112,7 +112,6 @@ print(app.templates["f"].digest)
 """
 
 
-@pytest.mark.extended
 @pytest.mark.real
 def test_every_process_has_the_same_digest() -> None:
     told = {
@@ -137,7 +136,6 @@ def release(url: str, priorities: dict[str, int], chance: random.Random) -> Sche
     return app
 
 
-@pytest.mark.slow
 async def test_there_are_as_many_versions_as_changes() -> None:
     chance, priorities, changes = random.Random(1), {f"t{n}": 5 for n in range(12)}, 0
     async with local_node() as url, Client(url) as client:

@@ -46,7 +46,6 @@ async def typed(capsys: pytest.CaptureFixture[str]) -> AsyncIterator[Typed]:
         yield run
 
 
-@pytest.mark.slow
 async def test_a_folder_is_planned_and_applied(typed: Typed, tmp_path: Path) -> None:
     report = tmp_path / "report.json"
     report.write_bytes(json.dumps(REPORT).encode("utf-16"))  # as Windows saves it
@@ -86,7 +85,6 @@ async def test_prune_deletes_templates_whose_files_are_gone(typed: Typed, tmp_pa
     assert done == {"kept": "same", "old": "deleted"}
 
 
-@pytest.mark.slow
 async def test_apply_does_not_overwrite_a_concurrent_change(typed: Typed, tmp_path: Path) -> None:
     file, plan = tmp_path / "t.json", tmp_path / "plan.jsonl"
     for priority in (1, 2):
@@ -106,7 +104,6 @@ async def test_apply_does_not_overwrite_a_concurrent_change(typed: Typed, tmp_pa
     assert (await typed("history", "t")).lines[0]["activations"][0]["reason"] == "bad"
 
 
-@pytest.mark.slow
 async def test_export_and_import_round_trip(typed: Typed, tmp_path: Path) -> None:
     first, second = tmp_path / "first", tmp_path / "second"
     first.mkdir()

@@ -132,7 +132,6 @@ async def use_all_ways(site: Site, queue: str, *, is_outside: bool = False) -> N
     assert site.recorded == {f"{PLANTED}-{name}!" for name in WAYS}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_outside", [False, True])
 async def test_no_way_stores_plain_text(is_outside: bool, tmp_path: Path) -> None:
     async with running(tmp_path) as site, Worker(site.app, queues=["red.billing"]):

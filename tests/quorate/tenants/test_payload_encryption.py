@@ -285,7 +285,6 @@ async def test_late_reports_are_not_stored_in_plain_text(
     assert not [name for name, data in everything if PLANTED.encode() in data], told
 
 
-@pytest.mark.slow
 async def test_event_and_webhook_bodies_are_not_on_disk_in_plain_text(tmp_path: Path) -> None:
     async with local_node(tmp_path / "data", encryption_key=f"red={FIRST}") as url:
         admin, _, lead = await set_up(url)

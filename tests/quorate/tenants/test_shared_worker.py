@@ -49,7 +49,6 @@ def journal(folder: Path) -> bytes:
     return b"".join(path.read_bytes() for path in files if "journal" in str(path))
 
 
-@pytest.mark.extended
 async def test_each_kind_of_job_stays_in_its_tenant_and_is_encrypted(
     clients: Clients, tmp_path: Path
 ) -> None:
@@ -74,7 +73,6 @@ async def test_events_and_locks_belong_to_the_tenant(clients: Clients) -> None:
     assert not await clients[""].locks.list()
 
 
-@pytest.mark.extended
 async def test_a_sensor_watches_the_schedule_of_its_own_tenant(clients: Clients) -> None:
     for client in (clients[""], clients["red"]):  # Only the run without a tenant completes.
         await client.schedules.put("up", "upstream", schedule="0 2 29 2 *", max_retries=0)

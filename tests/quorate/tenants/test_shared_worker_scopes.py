@@ -15,7 +15,6 @@ from quorate.errors import NotFound
 from tests.quorate.tenants.shared_worker_site import QUEUES, result, running
 
 
-@pytest.mark.slow
 async def test_a_job_stays_in_the_tenant_wherever_it_could_run(tmp_path: Path) -> None:
     async with running(tmp_path) as site:
 
@@ -59,7 +58,6 @@ async def test_ids_and_threads(tmp_path: Path) -> None:
                 await site.run(lambda _: run_in(foreign, submit))
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("policy", ["replace", "after", "reject"])
 async def test_a_conflict_policy_spares_other_tenants(tmp_path: Path, policy: Any) -> None:
     async with running(tmp_path) as site:

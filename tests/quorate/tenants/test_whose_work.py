@@ -10,8 +10,6 @@ from quorate import Client, Scheduler, Worker, outside_tenant
 from quorate.wire.tenants import Quotas
 from tests.quorate.tenants.shared_worker_site import Site, result, running
 
-pytestmark = pytest.mark.slow
-
 
 def payment(queue: str) -> dict[str, Any]:
     wait = {"id": "paid", "wait_for": {"event": "payment:7"}}

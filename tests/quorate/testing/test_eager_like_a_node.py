@@ -201,7 +201,6 @@ async def endings(handles: list[Any]) -> list[str]:
     return [(await handle.wait(20)).status for handle in handles]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("task", ["leave", "leave_thread"])
 async def test_any_exception_of_a_task_fails_only_its_job(on: Backend, task: str) -> None:
     for kind in UNUSUAL:
@@ -209,7 +208,6 @@ async def test_any_exception_of_a_task_fails_only_its_job(on: Backend, task: str
         assert (job.status, job.attempt, job.error_type.split(".")[-1]) == ("failed", 2, kind)
 
 
-@pytest.mark.slow
 async def test_a_job_joins_the_queue_when_its_lock_is_free(on: Backend) -> None:
     async with on.held():
         handles = [await on.note(n, locks=["a"]) for n in (1, 2)]
@@ -221,7 +219,6 @@ async def test_a_job_joins_the_queue_when_its_lock_is_free(on: Backend) -> None:
 # -- keys ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "job_count", "while_pending", "after_the_end"),
     [
@@ -245,7 +242,6 @@ async def test_on_conflict(
     assert on.ran == while_pending + after_the_end
 
 
-@pytest.mark.slow
 async def test_a_key_belongs_to_its_task_and_can_be_rejected_or_freed(on: Backend) -> None:
     await (await on.note(1, key="k", on_conflict="reject")).result()
     with pytest.raises(Conflict, match="unique_key is taken"):
@@ -255,7 +251,6 @@ async def test_a_key_belongs_to_its_task_and_can_be_rejected_or_freed(on: Backen
         assert await (await on.note(number, key="free", key_ttl=0)).result() == number
 
 
-@pytest.mark.slow
 async def test_a_dead_letter_holds_up_a_strict_order_until_it_is_retried(on: Backend) -> None:
     bad, next_one = [await on.note(v, key="k", on_conflict="in_strict_order") for v in ("bad", 2)]
     assert await endings([bad]) == ["failed"]
@@ -267,7 +262,6 @@ async def test_a_dead_letter_holds_up_a_strict_order_until_it_is_retried(on: Bac
     assert on.ran == ["bad", "bad", 2]
 
 
-@pytest.mark.matrix(1)
 async def test_a_repeated_request_has_its_effect_once(on: Backend) -> None:
     async def post(payload: bytes) -> Any:
         body, key = b'{"name":"note","payload":%b}' % payload, {"Idempotency-Key": "once"}
@@ -285,7 +279,6 @@ async def test_a_repeated_request_has_its_effect_once(on: Backend) -> None:
 # -- order and time ------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_jobs_start_by_priority_and_then_by_age(on: Backend) -> None:
     async with on.held():
         handles = [await on.note(n, priority=p) for n, p in enumerate((9, 5, 1, 5, 1))]
@@ -293,7 +286,6 @@ async def test_jobs_start_by_priority_and_then_by_age(on: Backend) -> None:
     assert on.ran == [2, 4, 1, 3, 0]
 
 
-@pytest.mark.slow
 async def test_a_delayed_job_is_pending_and_starts_after_the_others(on: Backend) -> None:
     async with on.held():
         handles = [await on.note("later", delay=0.5), await on.note("now")]
@@ -302,7 +294,6 @@ async def test_a_delayed_job_is_pending_and_starts_after_the_others(on: Backend)
     assert on.ran == ["now", "later"]
 
 
-@pytest.mark.matrix(1)
 async def test_a_job_that_does_not_start_in_time_expires(on: Backend) -> None:
     async with on.held():
         handle = await on.note(1, queue_timeout=0.05)
@@ -311,13 +302,11 @@ async def test_a_job_that_does_not_start_in_time_expires(on: Backend) -> None:
     assert (view.status, view.error_type, on.ran) == ("failed", "expired", [])
 
 
-@pytest.mark.matrix(1)
 async def test_an_attempt_is_stopped_at_its_timeout(on: Backend) -> None:
     view = await (await on.app.submit("hang", timeout=0.05, max_retries=0)).wait(20)
     assert (view.status, view.error_type) == ("failed", "timeout")
 
 
-@pytest.mark.matrix(1)
 async def test_a_job_with_requirements_runs(on: Backend) -> None:
     assert await (await on.note(1, requires={"zone": "eu"})).result() == 1
 
@@ -325,7 +314,6 @@ async def test_a_job_with_requirements_runs(on: Backend) -> None:
 # -- jobs that follow others ---------------------------------------------------------------------
 
 
-@pytest.mark.matrix(1)
 async def test_a_job_waits_for_its_dependencies_and_is_skipped_if_one_fails(on: Backend) -> None:
     async with on.held():
         first, bad = await on.note(1, priority=9), await on.note("bad", priority=9)
@@ -337,7 +325,6 @@ async def test_a_job_waits_for_its_dependencies_and_is_skipped_if_one_fails(on: 
     assert on.ran[0] == 1 and 3 not in on.ran
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("value", "option", "reported"),
     [
@@ -359,7 +346,6 @@ async def test_a_job_can_wait_for_the_jobs_that_it_submits(on: Backend) -> None:
     assert await (await on.app.submit("plain_parent", 4)).result() == 5
 
 
-@pytest.mark.matrix(1)
 async def test_a_call_is_a_job_with_its_own_retries_and_undo(on: Backend) -> None:
     with pytest.raises(JobFailed, match="a bad value") as failed:
         await (await on.app.submit("trip")).result()
@@ -368,7 +354,6 @@ async def test_a_call_is_a_job_with_its_own_retries_and_undo(on: Backend) -> Non
     assert on.ran == [(1, 0, None), (2, 1, "first"), "bad", ("refund", 2), ("refund", 1)]
 
 
-@pytest.mark.matrix(1)
 async def test_a_task_gets_the_value_of_a_secret(on: Backend) -> None:
     with pytest.raises(JobFailed) as failed:
         await (await on.note(Secret("mail"))).result()
@@ -378,7 +363,6 @@ async def test_a_task_gets_the_value_of_a_secret(on: Backend) -> None:
     assert on.ran == ["hunter22"]
 
 
-@pytest.mark.matrix(1)
 async def test_a_workflow_passes_results_on(on: Backend) -> None:
     note = on.app.tasks["note"]
     run = await on.app.chain(on.app.group(note.job(1), note.job(2)), note).submit()
@@ -388,7 +372,6 @@ async def test_a_workflow_passes_results_on(on: Backend) -> None:
 # -- retries, cancellation and changes -----------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_retries_count_attempts_and_keep_the_checkpoint(on: Backend) -> None:
     assert await (await on.app.submit("flaky", 2)).result() == 3
     assert on.ran == [(1, 0, None), (2, 1, "first"), (3, 2, "first")]
@@ -398,7 +381,6 @@ async def test_retries_count_attempts_and_keep_the_checkpoint(on: Backend) -> No
     assert await (await on.app.submit("early", max_retries=0)).result() == 0
 
 
-@pytest.mark.slow
 async def test_only_an_unfinished_job_can_be_cancelled(on: Backend) -> None:
     async with on.held():
         cancelled, kept = await on.note(1), await on.note(2)
@@ -412,7 +394,6 @@ async def test_only_an_unfinished_job_can_be_cancelled(on: Backend) -> None:
     assert on.ran == [2]
 
 
-@pytest.mark.matrix(1)
 async def test_cancelling_a_running_job_stops_it_and_frees_its_locks(on: Backend) -> None:
     submitting = asyncio.create_task(on.app.submit("hang", locks=["door"]))
     await on.fixed.wait()
@@ -422,7 +403,6 @@ async def test_cancelling_a_running_job_stops_it_and_frees_its_locks(on: Backend
     assert await (await on.note(1, locks=["door"])).result() == 1
 
 
-@pytest.mark.slow
 async def test_only_a_pending_job_can_be_changed(on: Backend) -> None:
     async with on.held():
         first, second = await on.note(1), await on.note(2)
@@ -437,7 +417,6 @@ async def test_only_a_pending_job_can_be_changed(on: Backend) -> None:
 # -- batches, locks and events -------------------------------------------------------------------
 
 
-@pytest.mark.matrix(1)
 async def test_a_batch_accepts_its_valid_jobs(on: Backend) -> None:
     note = on.app.tasks["note"]
     keyed = [note.request(n, {"key": "k", "on_conflict": "reject"}) for n in (1, 2)]
@@ -448,7 +427,6 @@ async def test_a_batch_accepts_its_valid_jobs(on: Backend) -> None:
     assert on.ran == [1, 3]
 
 
-@pytest.mark.matrix(1)
 async def test_each_job_of_a_batch_task_has_its_own_result(on: Backend) -> None:
     even, odd = [await on.app.submit("halve", number, max_retries=0) for number in (4, 5)]
     assert await even.result() == 2
@@ -456,7 +434,6 @@ async def test_each_job_of_a_batch_task_has_its_own_result(on: Backend) -> None:
         await odd.result()
 
 
-@pytest.mark.matrix(1)
 async def test_a_lock_keeps_out_other_owners_and_jobs(on: Backend) -> None:
     async with on.app.lock("door") as first:
         with pytest.raises(Conflict):
@@ -489,19 +466,16 @@ async def test_a_function_gets_the_events_since_its_submission_and_keeps_its_ste
     assert on.ran == ["prepared", "bad", "bad"]
 
 
-@pytest.mark.matrix(1)
 async def test_an_event_starts_the_jobs_of_declared_rules(on: Backend) -> None:
     (job_id,) = (await on.app.client.events.send("order:7", {"sum": 1})).job_ids
     assert await on.app.handle(job_id).result() == ["order:7", {"sum": 1}]
 
 
-@pytest.mark.matrix(1)
 async def test_declared_options_apply_to_a_job_that_is_submitted_over_http(on: Backend) -> None:
     job = await on.app.client.transport.json("POST", "/v1/jobs", {"name": "approve"})
     assert job["max_retries"] == 0
 
 
-@pytest.mark.slow
 async def test_bad_input_is_refused_and_creates_no_job(on: Backend) -> None:
     refusals: list[tuple[Any, dict[str, Any], type[Exception]]] = [
         (1, {"run_at": datetime(1970, 1, 2, tzinfo=UTC)}, ValidationError),
@@ -571,7 +545,6 @@ async def test_advance_ends_waits_refills_limits_and_fires_schedules() -> None:
             jobs.advance(-1)
 
 
-@pytest.mark.slow
 async def test_jobs_that_submit_jobs_do_not_run_inside_each_other() -> None:
     app, ran, _ = make_shop()
     with eager(app) as jobs:
@@ -656,7 +629,6 @@ async def test_a_called_job_that_waits_is_refused() -> None:
         await (await caller.submit()).result()
 
 
-@pytest.mark.slow
 def test_the_node_is_released_after_the_block() -> None:
     app, _, _ = make_shop()
     with eager(app) as jobs:
@@ -680,7 +652,6 @@ def test_submitted_follows_the_same_rules_without_running_anything() -> None:
     assert jobs[0].payload == Secret("mail")
 
 
-@pytest.mark.slow
 def test_a_long_chain_of_jobs_does_not_overflow_the_stack() -> None:
     app = Scheduler("http://127.0.0.1:1", name="shop")
 

@@ -43,7 +43,6 @@ assert again is cluster and cluster.node == "mine"
 """
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize("entry", first(1, ["eager", "simulated", "local_node"]))
 @pytest.mark.parametrize("own", ["cluster.py", "cluster/__init__.py"])
@@ -69,7 +68,6 @@ def test_a_mock_of_asyncio_sleep_sees_only_the_calls_of_the_task() -> None:
     assert sleep.await_args_list == [call(3600)]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "target",
     [

@@ -92,7 +92,6 @@ async def live(seed: int, days: int) -> tuple[Shop, list[str], dict[str, str]]:
         return shop, [*world.story], ended
 
 
-@pytest.mark.slow
 async def test_every_order_is_paid_once_whoever_dies() -> None:
     shop, story, ended = await live(7, 12)
     assert ended == {str(day): "refused" if day % 2 else "shipped" for day in range(12)}
@@ -108,16 +107,12 @@ async def test_every_order_is_paid_once_whoever_dies() -> None:
     assert {night.hour for day, night in nights.items() if day.month == 4} == {0}
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_the_same_seed_gives_the_same_run() -> None:
     (_, first, _), (_, again, _), (_, other, _) = [await live(seed, 3) for seed in (7, 7, 8)]
     assert first == again != other
 
 
-@pytest.mark.extended
 @pytest.mark.real
-@pytest.mark.slow
 def test_the_same_seed_gives_the_same_run_in_every_process() -> None:
     code = (
         "import asyncio, test_simulated as told\n"
@@ -200,7 +195,6 @@ async def test_a_failure_says_how_to_repeat_it() -> None:
             await asyncio.Event().wait()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("minutes", [3, 90])  # few entries are replayed, many come as a snapshot
 async def test_a_new_leader_knows_all_finished_jobs(minutes: int) -> None:
     app = Scheduler(name="shop")
@@ -222,7 +216,6 @@ async def test_a_new_leader_knows_all_finished_jobs(minutes: int) -> None:
         assert (await app.client.jobs.get(first.id)).status == "completed"
 
 
-@pytest.mark.slow
 async def test_killed_functions_leave_no_errors_behind(caplog: pytest.LogCaptureFixture) -> None:
     """Such errors would hide the real failure of a user's test."""
     app = Scheduler(name="shop")
@@ -240,7 +233,6 @@ async def test_killed_functions_leave_no_errors_behind(caplog: pytest.LogCapture
     assert [record for record in caplog.records if record.name == "asyncio"] == []
 
 
-@pytest.mark.slow
 async def test_a_killed_task_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
     app = Scheduler(name="shop")
 
@@ -292,7 +284,6 @@ async def test_a_killed_task_is_closed_inside_an_async_generator_too() -> None:
         assert closed
 
 
-@pytest.mark.slow
 async def test_a_job_that_hangs_times_out() -> None:
     app = Scheduler(name="shop")
 
@@ -307,7 +298,6 @@ async def test_a_job_that_hangs_times_out() -> None:
         assert timedelta(hours=1) <= world.now - begun < timedelta(hours=1, minutes=1)
 
 
-@pytest.mark.slow
 async def test_a_plain_function_that_keeps_sleeping_times_out() -> None:
     app = Scheduler(name="shop")
 
@@ -322,8 +312,6 @@ async def test_a_plain_function_that_keeps_sleeping_times_out() -> None:
         assert world.now.hour == 1
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_exceeding_jobs_max_is_predicted_or_detected() -> None:
     app = Scheduler(name="shop")
 
@@ -374,7 +362,6 @@ async def test_a_clock_that_was_imported_during_a_simulation_is_real_afterwards(
     assert datetime.fromtimestamp(imported_time(), UTC).year > 2001
 
 
-@pytest.mark.slow
 async def test_a_fake_server_is_a_context_manager() -> None:
     async with simulated(Scheduler(name="shop"), nodes=1, workers=1):
         async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 25):
@@ -387,7 +374,6 @@ async def test_a_fake_server_is_a_context_manager() -> None:
 # -- waits for code that is not deployed -----------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_a_job_fails_when_its_release_has_had_no_worker_for_an_hour() -> None:
     app = Scheduler(name="shop")
 
@@ -403,7 +389,6 @@ async def test_a_job_fails_when_its_release_has_had_no_worker_for_an_hour() -> N
         assert await job.status() == "failed"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_restarted", [True, False])
 async def test_a_step_that_the_code_lacks_fails_after_its_wait(is_restarted: bool) -> None:
     """The wait is `release_wait_seconds`. A worker that restarts brings no other version."""
@@ -424,7 +409,6 @@ async def test_a_step_that_the_code_lacks_fails_after_its_wait(is_restarted: boo
         assert (await workflows.get(run.id)).status == "failed"
 
 
-@pytest.mark.slow
 async def test_a_function_whose_replay_has_stopped_is_tried_again() -> None:
     app, steps = Scheduler(name="shop"), ["first"]
 

@@ -76,8 +76,6 @@ async def nights(kind: str, seed: int) -> World:
     return world
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "kind", ["submits", "begins_workflow", "plain", "durable", "plain_durable", "locks"]
 )
@@ -88,14 +86,11 @@ async def test_a_task_may_make_the_first_call(kind: str, caplog: pytest.LogCaptu
     assert errors(caplog) == []
 
 
-@pytest.mark.slow
 async def test_the_same_seed_gives_the_same_run_if_tasks_submit() -> None:
     first, again = [(await nights("plain", 3)).story for _ in range(2)]
     assert first == again
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("is_warm", [False, True])
 async def test_killing_a_submitting_worker_spares_the_tests_own_submission(
     is_warm: bool, caplog: pytest.LogCaptureFixture
@@ -264,7 +259,6 @@ async def test_a_test_that_is_stuck_once_more_while_it_cleans_up_ends() -> None:
     assert task is not None and not task.cancelling()
 
 
-@pytest.mark.slow
 async def test_a_client_that_does_not_close_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
     app = nightly("submits")
     with pytest.raises(Stuck, match="the block has ended, but the application's client does not"):
@@ -273,7 +267,6 @@ async def test_a_client_that_does_not_close_is_stuck(monkeypatch: pytest.MonkeyP
     assert world.jobs == []
 
 
-@pytest.mark.slow
 async def test_a_job_without_retries_fails_when_its_killed_worker_has_not_returned() -> None:
     app = Scheduler(name="shop")
 

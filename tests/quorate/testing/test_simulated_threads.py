@@ -162,7 +162,6 @@ async def test_formatted_times_follow_the_simulated_clock() -> None:
     assert await outcome(tell) == ([True] * 3, 0.0)
 
 
-@pytest.mark.slow
 async def test_random_values_come_from_the_seed() -> None:
     def draw() -> list[object]:
         return [str(uuid.uuid4()), random.random()]
@@ -188,8 +187,6 @@ async def test_mocks_of_aiohttp_do_not_cut_the_cluster(monkeypatch: pytest.Monke
     assert await outcome(call) == ("mocked GET http://bank.example.org/", 0.0)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_a_wait_for_a_lock_can_take_simulated_hours() -> None:
     app = Scheduler(name="shop")
 
@@ -230,8 +227,6 @@ class TestUnittest(unittest.IsolatedAsyncioTestCase):
         assert await outcome(plain) == (1, 1.0)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_endless_waits_raise_stuck_with_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stalls, "WAIT_S", 2.0)
     monkeypatch.setattr(stalls, "YEARS_S", 86_400.0 * 9)
@@ -283,7 +278,6 @@ async def test_endless_waits_raise_stuck_with_the_cause(monkeypatch: pytest.Monk
                 await work()
 
 
-@pytest.mark.slow
 async def test_a_sleeping_function_is_interrupted_under_coverage_or_a_debugger() -> None:
     app, previous = Scheduler(name="shop"), sys.gettrace()
 

@@ -185,7 +185,6 @@ FORMS: list[tuple[Any, Any]] = [
 ]
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("route", ALL_ROUTES)
 @pytest.mark.parametrize(("kind", "value"), FORMS, ids=[str(kind) for kind, _ in FORMS])
 def test_a_value_arrives_as_it_was_sent(route: str, kind: Any, value: Any) -> None:

@@ -367,8 +367,6 @@ VALID = [
 ]
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(5)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value"), VALID)
 def test_a_valid_value_arrives(route: str, kind: Any, value: Any) -> None:
@@ -421,8 +419,6 @@ UNLISTED = [
 ]
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value"), UNLISTED)
 def test_an_unlisted_conversion_is_refused(route: str, kind: Any, value: Any) -> None:
@@ -472,7 +468,6 @@ async def test_the_base64_that_a_container_returns_is_not_taken_for_text(
     await app.close()
 
 
-@pytest.mark.matrix(5)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(
     ("kind", "value"),
@@ -516,7 +511,6 @@ FORMS = [
 ]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("form", FORMS, ids=lambda form: type(form).__name__)
 def test_a_mapping_arrives_as_its_items_show_it(form: Any) -> None:
     items = {"status": "paid"}
@@ -579,7 +573,6 @@ def test_calls_by_name_get_the_items_of_a_form() -> None:
     assert arrived == [{"status": "paid"}]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("route", ROUTES)
 def test_a_form_arrives_as_its_items_on_every_route(route: str) -> None:
     assert send(route, dict, FORMS[0]) == {"status": "paid"}
@@ -628,8 +621,6 @@ def draw_type(draw: Any, depth: int) -> tuple[Any, Any]:
     return shapes[draw(st.integers(0, len(shapes) - 1))]
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @settings(max_examples=size(200, 2_000), derandomize=True, deadline=None)
 @given(data=st.data())
 def test_a_job_gets_what_validate_call_gives(data: st.DataObject) -> None:
@@ -658,7 +649,6 @@ FIELDS = [
 ]
 
 
-@pytest.mark.slow
 @settings(max_examples=size(150, 1_000), derandomize=True, deadline=None)
 @given(
     kind=st.sampled_from([int, int | None, Cents, Annotated[int, AfterValidator(lambda n: 2 * n)]]),
@@ -684,7 +674,6 @@ def test_a_field_means_what_it_means_to_validate_call(
         assert pass_argument(kind, value, is_alone=is_alone, default=default) == expected
 
 
-@pytest.mark.slow
 @settings(max_examples=size(100, 1_000), derandomize=True, deadline=None)
 @given(
     kind=st.sampled_from([str, bytes, Any, str | bytes, Lower]),

@@ -185,7 +185,6 @@ def row_maker(rng: random.Random, depth: int) -> Callable[[], Any]:
     return make
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_columns_give_what_single_values_give(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)

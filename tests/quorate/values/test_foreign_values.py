@@ -162,7 +162,6 @@ def by_path(value: list[Path]) -> Any: ...
 def by_host(value: IPv4Address) -> Any: ...
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("function", "value"),
     [
@@ -232,7 +231,6 @@ def test_asterisks_in_a_string_are_not_taken_for_a_secret(caplog: pytest.LogCapt
     assert caplog.messages == []
 
 
-@pytest.mark.slow
 async def test_a_result_comes_back_as_it_was() -> None:
     app = Scheduler("http://127.0.0.1:1", name="shop")
     results: list[tuple[Any, Any]] = [

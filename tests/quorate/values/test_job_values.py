@@ -132,7 +132,7 @@ async def check_route(shop: Shop, route: str, value: Any) -> None:
     assert exact(result) == exact(as_result(value)), route
 
 
-@pytest.mark.parametrize("where", ["stream", pytest.param("poll", marks=pytest.mark.slow), "kit"])
+@pytest.mark.parametrize("where", ["stream", "poll", "kit"])
 async def test_a_value_keeps_its_types_on_every_route(where: str) -> None:
     shop = Shop()
     value = {"at": PARIS, "lines": [(PRICE, {7: b"a"})], "ids": {UUID(int=1), 2}}
@@ -141,7 +141,6 @@ async def test_a_value_keeps_its_types_on_every_route(where: str) -> None:
             await check_route(shop, route, value)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("where", ["stream", "kit"])
 async def test_random_values_keep_their_types_on_every_route(where: str) -> None:
     shop = Shop()
@@ -150,7 +149,6 @@ async def test_random_values_keep_their_types_on_every_route(where: str) -> None
             await check_route(shop, ROUTES[number % len(ROUTES)], value)
 
 
-@pytest.mark.slow
 async def test_random_values_keep_their_types_in_every_copy_of_their_job(tmp_path) -> None:
     shop = Shop()
     app, two = shop.app, shop.tasks["two"]
@@ -212,7 +210,6 @@ async def test_a_follow_up_job_with_one_parameter_gets_its_types_and_the_field_j
     assert exact(arrived) == exact({"at": PARIS, "price": PRICE})
 
 
-@pytest.mark.slow
 async def test_a_schedule_in_code_passes_its_types_also_after_a_change() -> None:
     shop = Shop()
     shop.app.every("1m", id="s", payload={"number": 1, "item": {PRICE}})(shop.tasks["two"])
@@ -327,7 +324,6 @@ async def test_every_way_to_submit_returns_the_annotated_type(where: str) -> Non
         assert await (await flow.submit()).result() == Bid(Decimal(1))
 
 
-@pytest.mark.slow
 async def test_a_large_group_and_a_large_batch_return_every_result() -> None:
     shop = Shop()
     values = [*map(Decimal, range(130))]
@@ -352,7 +348,6 @@ async def test_readers_without_the_sdk_see_the_json() -> None:
         assert await plain.result() == "19.90"
 
 
-@pytest.mark.slow
 async def test_large_values_keep_their_types(tmp_path) -> None:
     shop = Shop(large_outputs=f"file://{tmp_path}")
     async with serving(shop.app, "stream", payload_max_bytes=70_000, output_max_bytes=70_000):
@@ -361,7 +356,6 @@ async def test_large_values_keep_their_types(tmp_path) -> None:
     assert any(tmp_path.iterdir())
 
 
-@pytest.mark.slow
 async def test_large_steps_and_inputs_keep_their_types(tmp_path) -> None:
     app, seen = Scheduler(name="shop", large_outputs=f"file://{tmp_path}"), []
     large = {"text": "a" * 2_000_000, "at": PARIS, "sizes": {7: PRICE}}
@@ -385,7 +379,6 @@ async def test_large_steps_and_inputs_keep_their_types(tmp_path) -> None:
     assert any(tmp_path.iterdir())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_caller_new", [True, False])
 async def test_a_caller_reads_the_same_result_on_every_worker(is_caller_new: bool) -> None:
     app, seen, may_return = Scheduler(name="shop"), [], asyncio.Event()
@@ -444,7 +437,6 @@ async def test_a_cached_result_keeps_its_types_for_callers_and_handles() -> None
     assert runs == [{"a", "b"}]
 
 
-@pytest.mark.slow
 async def test_an_encrypted_tenant_keeps_types_through_an_edit_and_a_restart(tmp_path) -> None:
     value = {"planted": PRICE}
     settings = {"encryption_key": f"red={'ab' * 32}"}
@@ -518,7 +510,6 @@ def in_process(ctx: Context, item, is_first: bool = True):
 
 
 @pytest.mark.real
-@pytest.mark.slow
 async def test_a_pool_process_gets_and_returns_types() -> None:
     async with local_node() as url:
         processes.use_nodes([url])

@@ -30,9 +30,7 @@ from quorate.testing import local_node
 
 PRICE = Decimal("1.5")
 VALUES = [{"sum": PRICE}, PARIS, "plain", {1: {b"x"}}, None, [PRICE, 2, PRICE], PRICE, "plain"]
-EVERYWHERE = pytest.mark.parametrize(
-    "where", ["kit", pytest.param("stream", marks=pytest.mark.slow)]
-)
+EVERYWHERE = pytest.mark.parametrize("where", ["kit", "stream"])
 
 
 @dataclass
@@ -169,7 +167,6 @@ async def test_each_item_has_its_own_types(where: str) -> None:
     assert exact(got["list"]) == exact(got["stream"]) == exact(VALUES)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_encrypted", [False, True])
 async def test_random_values_pass_through_items_lists_and_steps(is_encrypted: bool) -> None:
     values = samples(60)
@@ -199,7 +196,6 @@ async def test_random_values_pass_through_items_lists_and_steps(is_encrypted: bo
             assert exact(await result_of(flow)) == exact(as_result([values, values]))
 
 
-@pytest.mark.slow
 async def test_below_level_19_a_result_that_needs_types_stops_its_job() -> None:
     app, give, take, got = shop()
     async with serving(app, "stream", feature_level_max=18):
@@ -304,7 +300,6 @@ async def test_a_final_step_with_an_undo_returns_its_types() -> None:
         assert exact(await result_of(app.chain(give.job(6)))) == exact(PRICE)
 
 
-@pytest.mark.slow
 async def test_only_a_step_with_typed_inputs_waits_for_a_worker_that_restores_them() -> None:
     app, give, take, got = shop()
     later = take.with_options(queue="later")

@@ -30,7 +30,6 @@ def arrival(value: Any, kind: Any = Any, with_classes: bool = False) -> Any:
     return Codec(kind).decode_with_types(sent.text, sent.types, with_classes=with_classes)
 
 
-@pytest.mark.slow
 @examples
 @given(STANDARD)
 def test_a_standard_value_arrives_unchanged_and_keeps_its_json(value: Any) -> None:
@@ -38,7 +37,6 @@ def test_a_standard_value_arrives_unchanged_and_keeps_its_json(value: Any) -> No
     assert deliver(value).text == encode_payload(value)
 
 
-@pytest.mark.slow
 @examples
 @given(WITH_CLASSES)
 def test_classes_arrive_where_they_are_allowed(value: Any) -> None:

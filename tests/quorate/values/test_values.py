@@ -166,15 +166,12 @@ CHANGED = [
 ]
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value"), PRESERVED)
 def test_a_value_arrives_as_it_was_sent(route: str, kind: Any, value: Any) -> None:
     assert exact(send(route, kind, value)) == exact(value)
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value", "message"), CHANGED)
 def test_a_change_is_refused(route: str, kind: Any, value: Any, message: str) -> None:
@@ -250,7 +247,6 @@ async def test_values_cross_a_real_node_and_worker() -> None:
         await app.client.close()
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("value", [Refused(Decimal(1)), Declined(order=1), Patch(name="Ann")])
 async def test_a_message_and_its_reply_keep_their_class(value: Any) -> None:
     kind: Any = Paid | Refused if isinstance(value, Refused) else Approved | Declined | Patch
@@ -463,8 +459,6 @@ def draw_type(draw: Any, depth: int, erases: bool, in_model: bool = False) -> tu
     return reduce(operator.or_, classes), records
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("erases", [False, True])
 @settings(max_examples=400, derandomize=True, deadline=None)
 @given(data=st.data())

@@ -5,8 +5,6 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).parents[3]
 # These parts of an embedded node decode the client's types.
 FOLDERS = ("quorate", "cluster/api", "cluster/services", "cluster/cells", "cluster/actors")
@@ -26,8 +24,6 @@ def unguarded_calls(source: str) -> Iterator[ast.Call]:
                 yield call
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_no_typed_decoder_bypasses_the_lock() -> None:
     assert len([*unguarded_calls("msgspec.json.Decoder(A), msgspec.convert(a, list[A])")]) == 2
     assert not [

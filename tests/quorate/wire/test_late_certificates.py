@@ -39,7 +39,6 @@ print(context.cert_store_stats()["x509"], lazy_ca_loading._unloaded_contexts)
 """
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize("ask", [BY_CLIENT, THROUGH_THE_DOOR], ids=["client", "door"])
 async def test_certificates_are_read_for_the_first_connection(ask: str, tmp_path: Path) -> None:

@@ -111,7 +111,6 @@ async def test_the_secret_survives_a_snapshot_a_failover_and_a_second_proposal(
     assert state.public_id_secret == secret != ""
 
 
-@pytest.mark.slow
 async def test_a_worker_that_is_limited_to_queues_does_not_get_the_secret() -> None:
     async with local_node() as url, quorate.Client(url) as client:
         admin_key = (await client.access.init()).key
@@ -124,7 +123,6 @@ async def test_a_worker_that_is_limited_to_queues_does_not_get_the_secret() -> N
         await app.close()
 
 
-@pytest.mark.slow
 async def test_a_job_from_before_public_ids_gets_one(tmp_path: Path) -> None:
     """Release 0.7.0 stored the pending job at a level without public ids."""
     async with stored_node("job_without_public_id", tmp_path) as url:

@@ -54,7 +54,6 @@ def bodies() -> list[dict[str, Any]]:
     return [{k: v for part in parts for k, v in part.items()} for parts in product(*ways)]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("rule", RULES.values(), ids=RULES)
 def test_the_check_refuses_what_the_schema_refuses(rule: FieldRule) -> None:
     (schema,) = FieldRules(rule).schemas(Said)
@@ -67,7 +66,6 @@ def test_the_check_refuses_what_the_schema_refuses(rule: FieldRule) -> None:
     assert 0 < refused < len(judged)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("rules", "schema_count"),
     [

@@ -49,7 +49,6 @@ def run_tests(env: dict[str, str], count: int, what: str = "orders") -> None:
 
 
 @pytest.mark.counts_work
-@pytest.mark.slow
 def test_a_project_of_django(quorate_node: str, tmp_path: Path) -> None:
     run_tests(environment(quorate_node, tmp_path), 13)
 
@@ -86,7 +85,6 @@ def test_a_worker_without_an_application_name_shows_the_setting(tmp_path: Path) 
 
 
 @pytest.mark.counts_work
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
 def test_a_project_on_a_server(
     kind: str, quorate_node: str, tmp_path: Path, request: pytest.FixtureRequest
@@ -95,8 +93,6 @@ def test_a_project_on_a_server(
     run_tests(environment(quorate_node, tmp_path, database_url=url), 6, "orders.cases.Running")
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_a_worker_starts_anew_when_the_code_changes(quorate_node: str, tmp_path: Path) -> None:
     shop = shutil.copytree(SHOP, tmp_path / "shop")
     worker = subprocess.Popen(
@@ -119,8 +115,6 @@ def test_a_worker_starts_anew_when_the_code_changes(quorate_node: str, tmp_path:
         assert worker.wait(30) == 0
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "old", "new"),
     [

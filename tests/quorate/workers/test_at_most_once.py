@@ -398,7 +398,6 @@ async def run_through_faults(cluster: ObservedCluster, seed: int) -> list[str]:
     return jobs
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(2, range(40)))
 @simulation(nodes=3, worker_return_seconds=10)
 async def test_no_job_starts_twice_through_faults(cluster: ObservedCluster, seed: int) -> None:
@@ -413,7 +412,6 @@ async def test_no_job_starts_twice_through_faults(cluster: ObservedCluster, seed
             assert starts[item] == 1 or view.name == "with_steps"
 
 
-@pytest.mark.slow
 @simulation(nodes=3, worker_return_seconds=10)
 async def test_those_faults_repeat_only_jobs_with_progress_by_default(
     cluster: ObservedCluster,

@@ -89,7 +89,6 @@ async def test_jobs_get_only_the_variables_of_hooks(
     await app.close()
 
 
-@pytest.mark.slow
 async def test_the_test_kit_gives_jobs_the_same_variables(caplog: pytest.LogCaptureFixture) -> None:
     PUSHED.set("import")
     app = reading_app("http://127.0.0.1:1")
@@ -178,7 +177,6 @@ def test_hooks_surround_the_awaited_result_under_eager(task: str) -> None:
     assert said in (around(error="CancelledError"), [])  # A stall may use up the timeout first.
 
 
-@pytest.mark.slow
 @simulation()
 async def test_a_decorated_durable_function_is_resumed_inside_its_hooks(
     cluster: ObservedCluster,

@@ -84,7 +84,6 @@ class Shop:
         assert not len(tables.dead)
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("use", [("memory", 92), ("memory", 98), ("disk", 101), ("disk", 126)])
 @simulation()
@@ -100,7 +99,6 @@ async def test_running_jobs_use_the_reserve(cluster, fill, monkeypatch, way, use
     assert shop.effects.index(("mail", 0)) < shop.effects.index(("invoice", PARENTS - 1))
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("resource", ["memory", "disk"])
 @simulation()
@@ -115,7 +113,6 @@ async def test_without_a_reserve_jobs_wait_and_repeat_nothing(cluster, fill, way
     await shop.check_drained(cluster)
 
 
-@pytest.mark.slow
 @simulation()
 async def test_jobs_that_nobody_runs_take_only_a_part_of_the_reserve(cluster, fill, monkeypatch):
     monkeypatch.setattr(room_gate, "RESERVE_JOBS_MAX", 3)
@@ -129,7 +126,6 @@ async def test_jobs_that_nobody_runs_take_only_a_part_of_the_reserve(cluster, fi
     await shop.check_drained(cluster)
 
 
-@pytest.mark.slow
 @simulation()
 async def test_a_batch_for_a_large_and_a_small_queue_is_accepted_once(cluster, fill) -> None:
     app = cluster.app
@@ -148,7 +144,6 @@ async def test_a_batch_for_a_large_and_a_small_queue_is_accepted_once(cluster, f
     assert cluster.submitted == 53
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["submit", "thread"])
 @simulation()
 async def test_a_cancelled_job_stops_waiting_for_room(cluster, fill, way) -> None:
@@ -164,7 +159,6 @@ async def test_a_cancelled_job_stops_waiting_for_room(cluster, fill, way) -> Non
     assert shop.effects == [("invoice", 0)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("percent", [92, 98])
 @pytest.mark.parametrize("mail_queue", ["default", "mail"])
 @pytest.mark.parametrize("priority", [1, 5])

@@ -93,7 +93,6 @@ async def read_in_step(ctx: Context) -> list[str]:
 
 
 @pytest.mark.real
-@pytest.mark.extended
 async def test_the_settings_of_libraries_hold_in_every_kind_of_task(
     observed: ObservedNode, start_process: StartProcess
 ) -> None:

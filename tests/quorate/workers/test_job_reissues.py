@@ -33,7 +33,6 @@ async def poll(cluster: ObservedCluster, worker: str) -> list[Any]:
     return list((await ask(cluster, "POST", f"{worker}/poll", max=99, wait=2))["jobs"])
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize("stall_seconds", [8, 15, 25])
 @simulation()
@@ -56,7 +55,6 @@ async def test_a_timeout_counts_from_the_delivery(
     assert starts == [1, 2]
 
 
-@pytest.mark.slow
 @simulation()
 async def test_a_dropped_attempt_uses_a_retry(cluster: ObservedCluster) -> None:
     worker, runs = await register(cluster), 0
@@ -181,7 +179,6 @@ async def test_an_attempt_that_a_stream_worker_omits_when_it_reconnects_uses_no_
     assert (job["status"], job["failures"]) == ("pending", 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_deployed", [False, True])
 @simulation()
 async def test_releases_are_bounded_except_in_deployments(
@@ -200,7 +197,6 @@ async def test_releases_are_bounded_except_in_deployments(
     assert (job["status"], job["error_type"]) == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "needs", "other"),
     [

@@ -39,7 +39,6 @@ class Interrupts(Exception):
         raise KeyboardInterrupt
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("kind", [Coded, LooksUp, RaisesItself, Interrupts])
 @simulation()
 async def test_an_odd_exception_fails_its_job_alone(

@@ -351,7 +351,6 @@ REAL_LIMIT = {"progress_timeout_seconds": 3, "max_retries": 0}
 
 
 @pytest.mark.real
-@pytest.mark.extended
 async def test_processes_commands_and_blocked_loops(
     observed: ObservedNode, start_process: StartProcess
 ) -> None:

@@ -36,7 +36,6 @@ def cut_off(cluster: ObservedCluster, worker: ObservedWorker) -> Iterator[None]:
         network.is_cut = is_cut
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("end", ["stop", "kill", "stop, and a new leader"])
 @simulation(nodes=3)
 async def test_returned_jobs_start_before_the_backlog(cluster: ObservedCluster, end: str) -> None:
@@ -69,7 +68,6 @@ async def test_a_returned_job_has_its_whole_queue_timeout_each_time(
     assert cluster.job(handle.id)["error_type"] == "expired"
 
 
-@pytest.mark.slow
 @simulation()
 async def test_the_queues_of_a_worker_take_turns(cluster: ObservedCluster) -> None:
     cluster.app = Scheduler(cluster.urls, name="shop")
@@ -84,7 +82,6 @@ async def test_the_queues_of_a_worker_take_turns(cluster: ObservedCluster) -> No
     await cluster.app.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize("seconds", [[40], [8], [8, 40]], ids=["running", "finished", "both"])
 @simulation()
@@ -107,7 +104,6 @@ async def test_a_returning_worker_keeps_its_attempts(
     assert [job["started_at"] for job in jobs] == started_at
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize("seconds", [8, 100], ids=["finished", "running"])
 @pytest.mark.parametrize("has_new_leader", [False, True], ids=["same leader", "new leader"])
@@ -154,7 +150,6 @@ async def test_the_last_of_several_attempts_outlasts_a_silence(cluster: Observed
     await cluster.app.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @simulation(worker_return_seconds=60)
 async def test_only_last_attempts_wait_for_a_dead_worker(
@@ -194,7 +189,6 @@ async def test_a_last_attempt_does_not_wait_for_a_worker_that_has_exited(
     await cluster.app.close()
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("seconds", [8, 40], ids=["finished", "running"])
 @pytest.mark.parametrize(("names", "size"), [("a", 1), ("ab", 1), ("abc", 2)])
 @simulation()
@@ -216,7 +210,6 @@ async def test_a_returning_worker_keeps_an_attempt_whose_lock_has_stayed_free(
     assert [await handle.result() for handle in handles] == starts == [*names]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("meanwhile", ["held", "held and released", "edited"])
 @pytest.mark.parametrize("names", ["a", "ab"])
 @simulation()
@@ -245,7 +238,6 @@ async def test_a_returning_worker_drops_an_attempt_whose_lock_or_job_has_moved_o
     assert cluster.job(handles[0].id)["attempt"] == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("meanwhile", ["started elsewhere", "edited"])
 @simulation()
 async def test_a_returning_worker_drops_an_attempt_whose_job_has_moved_on(
@@ -266,7 +258,6 @@ async def test_a_returning_worker_drops_an_attempt_whose_job_has_moved_on(
     assert (len(starts), cluster.job(handle.id)["attempt"]) == (2, 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("delay", [1, 30], ids=["due again", "in its backoff"])
 @pytest.mark.parametrize("kind", ["plain", "locked", "edited"])
 @simulation()
@@ -295,7 +286,6 @@ async def test_a_job_that_has_lost_a_worker_outlasts_the_silence_of_the_next(
     await cluster.app.close()
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize("step_seconds", [5, 13, 40])
 @simulation()

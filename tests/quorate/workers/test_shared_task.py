@@ -211,7 +211,6 @@ DEEDS = {deed.__name__: deed for deed in (nothing, *ALL)}
 jobs = st.lists(st.one_of(st.just("nothing"), st.sampled_from(sorted(DEEDS))), min_size=2)
 
 
-@pytest.mark.slow
 @settings(deadline=None)
 @given(jobs, st.booleans(), st.sampled_from([60.0, -1.0]))
 @example([name for name in DEEDS for _ in range(2)], False, 60.0)

@@ -215,8 +215,6 @@ async def test_a_worker_that_a_task_has_killed_is_started_again(
     assert process.returncode == 0
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 async def test_a_worker_that_computes_beyond_all_timeouts_is_started_again(
     observed: ObservedNode, start: StartProcess
 ) -> None:
@@ -230,7 +228,6 @@ async def test_a_worker_that_computes_beyond_all_timeouts_is_started_again(
     assert "beyond the timeouts of all its jobs" in await ended(process)
 
 
-@pytest.mark.extended
 async def test_a_function_that_holds_up_its_worker_beyond_its_timeout_is_named(
     observed: ObservedNode, start: StartProcess
 ) -> None:

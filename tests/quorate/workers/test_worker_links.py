@@ -325,7 +325,6 @@ async def test_no_text_for_people_shows_a_secret() -> None:
     assert secret not in sent
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @simulation()
 async def test_a_retry_has_the_requested_delay_and_the_context_of_its_job(

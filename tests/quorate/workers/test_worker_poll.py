@@ -145,7 +145,6 @@ async def test_leaving_hands_back_and_deregisters(cluster: ObservedCluster, app:
     assert cluster.workers == []
 
 
-@pytest.mark.slow
 @simulation()
 async def test_a_killed_worker_leaves_no_suspended_coroutine(
     cluster: ObservedCluster, app: Scheduler, monkeypatch: pytest.MonkeyPatch
@@ -234,7 +233,6 @@ async def test_a_result_that_is_nested_too_deeply_fails_its_job_alone(
     assert "500 levels" in ended[1].error_message
 
 
-@pytest.mark.slow
 @simulation()
 async def test_text_that_utf_8_cannot_hold_is_escaped_wherever_a_task_leaves_it(
     cluster: ObservedCluster,

@@ -165,7 +165,6 @@ async def test_a_timeout_stops_the_task(worker: Subject, observed: ObservedNode)
 
 @pytest.mark.counts_work
 @pytest.mark.real
-@pytest.mark.slow
 async def test_a_task_that_ignores_its_timeout_delays_its_retry(
     worker: Subject, observed: ObservedNode
 ) -> None:
@@ -225,7 +224,6 @@ async def test_a_removed_worker_drops_its_job_and_registers_again(
     assert (await observed.finished(job_id))["worker_id"] == "w2"
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.counts_work
 @pytest.mark.parametrize("cause", ["signal", "drain"])
 async def test_a_stopping_worker_finishes_its_job_and_deregisters(
@@ -309,7 +307,6 @@ async def test_an_output_above_a_proxys_size_limit_fails_its_job(
     assert (job["error_type"], job["attempt"]) == ("output_too_large", 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("worker", ["poll", JAVASCRIPT], indirect=True)
 async def test_a_proxy_loses_no_checkpoint(worker: Subject, observed: ObservedNode) -> None:
     job_id = await observed.add("resumes", max_retries=1)

@@ -28,7 +28,6 @@ async def require_completed(cluster: ObservedCluster, *job_ids: str) -> None:
         assert (job["status"], job["failures"]) == ("completed", 0), job
 
 
-@pytest.mark.matrix(4)
 @pytest.mark.parametrize("stall_seconds", [0.05, 4, 15])
 @simulation()
 async def test_a_job_whose_assignment_is_being_written_runs_once(
@@ -49,7 +48,6 @@ async def test_a_job_whose_assignment_is_being_written_runs_once(
     assert effects == [0.01]
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("stall_seconds", [3, 7, 25])
 @simulation()
 async def test_the_last_results_survive_a_disk_stall(
@@ -91,7 +89,6 @@ async def test_a_worker_deregisters_at_the_next_leader(
     await require_completed(cluster, handle.id)
 
 
-@pytest.mark.slow
 @simulation()
 async def test_a_stop_at_any_moment_of_the_start_loses_and_repeats_nothing(
     cluster: ObservedCluster, protocol: str
@@ -111,7 +108,6 @@ async def test_a_stop_at_any_moment_of_the_start_loses_and_repeats_nothing(
     assert len(effects) == 30
 
 
-@pytest.mark.matrix(1)
 @simulation()
 async def test_a_batch_that_waits_for_a_slot_is_not_started(
     cluster: ObservedCluster, protocol: str

@@ -171,7 +171,6 @@ async def test_a_job_that_shall_stop_says_how_it_ended(
     assert (job.status, job.output) == ("completed", "what I have so far")
 
 
-@pytest.mark.slow
 @simulation(nodes=3)
 async def test_unacknowledged_results_are_resent_to_the_new_leader(
     cluster: ObservedCluster, app: Scheduler

@@ -26,9 +26,7 @@ sys.stdin.read()
 """
 
 
-@pytest.mark.extended
 @pytest.mark.real
-@pytest.mark.slow
 @in_own_process  # The children and the garbage of other tests may go away between two readings.
 def test_a_running_grandchild_counts() -> None:
     cpu_s, memory = cpu_and_memory_metering._tree_usage()

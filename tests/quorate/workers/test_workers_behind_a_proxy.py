@@ -98,7 +98,6 @@ async def jobs_run_once(
         balancer.stop()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize("frozen", [0, 1], ids=["leader", "follower"])
 @pytest.mark.parametrize("after_seconds", [0, 1.5, 3])
@@ -113,7 +112,6 @@ async def test_a_frozen_node_repeats_no_job(
             cluster.world.cut_leader("1h")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @simulation(nodes=3)
 async def test_a_restart_of_the_proxy_repeats_no_job(

@@ -14,8 +14,6 @@ from quorate.testing.eager_cluster import FakeCluster
 from quorate.testing.memory_node import MemoryNode
 from tests.python_calls import counted_calls
 
-pytestmark = pytest.mark.slow
-
 WIDTH = 1_000
 ITEMS = 60
 

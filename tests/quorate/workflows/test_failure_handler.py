@@ -22,8 +22,6 @@ from quorate.errors import Conflict, TaskDefinitionError, ValidationError
 from quorate.testing import eager, simulated
 from quorate.wire.workflows import WorkflowRequest
 
-pytestmark = pytest.mark.slow
-
 
 class Shop:
     """A workflow whose handler is declared first. The steps in `broken` fail."""

@@ -40,7 +40,7 @@ class Site:
             return await run.result()
 
 
-@pytest.fixture(params=["eager", pytest.param("simulated", marks=pytest.mark.slow)])
+@pytest.fixture(params=["eager", "simulated"])
 def site(request: pytest.FixtureRequest) -> Site:
     return Site(request.param == "eager")
 

@@ -138,7 +138,6 @@ async def test_bad_input_is_refused_and_changes_nothing(etl: Pipeline) -> None:
     assert await run.view() == before
 
 
-@pytest.mark.slow
 async def test_a_nested_workflow_is_cleared_and_marked_as_a_whole(etl: Pipeline) -> None:
     night = etl.app.workflow("night")
     inner = night.include(etl.flow)

@@ -42,7 +42,6 @@ def rig() -> Iterator[Rig]:
         yield rig
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("count", [0, 1, 140])
 async def test_results_arrive_once_and_in_item_order_after_a_retry(rig: Rig, count: int) -> None:
     flow, rig.broken = rig.flow, {0, 7, 130}
@@ -127,7 +126,6 @@ async def test_a_stream_has_more_than_fits_into_a_list() -> None:
         await app.close()
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("names_after", [True, False])
 async def test_an_item_comes_with_the_results_of_other_steps(rig: Rig, names_after: bool) -> None:
     @rig.flow.task()
@@ -196,7 +194,6 @@ async def test_an_included_workflow_passes_on_the_results_of_its_last_fan_out(ri
     assert (await run.view()).graph_version == rig.flow.version
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("join", ["all", "any"])
 async def test_a_fan_out_follows_an_included_fan_out(rig: Rig, join: Any) -> None:
     innermost, inner, outer = map(rig.app.workflow, ("innermost", "inner", "outer"))
@@ -242,7 +239,6 @@ async def test_a_fan_out_cannot_follow_an_included_workflow_without_a_list(rig: 
         await rig.app.client.workflows.submit("raw", steps)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_included", [False, True])
 @pytest.mark.parametrize("form", ["list", "stream", "summary", "each"])
 async def test_a_mark_passes_on_a_partial_result_only_on_request(
@@ -279,7 +275,6 @@ async def test_a_mark_passes_on_a_partial_result_only_on_request(
     assert ((await run.wait()).status, loaded) == ("completed", [1, 3])
 
 
-@pytest.mark.slow
 async def test_a_fan_out_can_be_marked_if_no_step_needs_all_its_results(rig: Rig) -> None:
     @rig.flow.task(each=[1, 2], max_retries=0)
     async def parse(number: int) -> None:
@@ -311,7 +306,6 @@ async def test_a_built_in_task_is_added_by_its_name() -> None:
         await app.close()
 
 
-@pytest.mark.slow
 async def test_the_code_and_the_cluster_agree_on_the_version_of_nested_graphs(rig: Rig) -> None:
     @rig.app.task()
     async def echo(value: Any = None) -> Any:
@@ -357,7 +351,6 @@ async def test_an_event_carries_its_date_and_releases_only_that_date() -> None:
 # -- failures ------------------------------------------------------------------------------------
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("broken", ["extract", "load", "publish"])
 async def test_a_page_does_not_turn_a_failed_run_green(rig: Rig, broken: str) -> None:
     extract = rig.step("extract")
@@ -369,7 +362,6 @@ async def test_a_page_does_not_turn_a_failed_run_green(rig: Rig, broken: str) ->
     assert (view.status, rig.calls[-1]) == ("failed", "page")
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("how", ["declared", "rejoined", "neither"])
 async def test_a_fallback_must_be_declared_or_rejoin(
     rig: Rig, how: str, caplog: pytest.LogCaptureFixture
@@ -386,7 +378,6 @@ async def test_a_fallback_must_be_declared_or_rejoin(
     assert ("handles_failure=True" in caplog.text) == (how == "neither")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("through", ["edge", "step", "chain", "included"])
 async def test_a_join_that_the_failure_satisfied_handles_nothing(rig: Rig, through: str) -> None:
     extract, rig.broken = rig.step("extract"), {"extract"}
@@ -406,7 +397,6 @@ async def test_a_join_that_the_failure_satisfied_handles_nothing(rig: Rig, throu
     assert ((await run.wait()).status, rig.calls) == ("completed", ["extract", "load", "finish"])
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("last", ["plain", "indirect", "handler", "quorum", "teardown"])
 async def test_a_join_does_not_cover_another_path_that_waits_for_any_end(
     rig: Rig, last: str
@@ -433,7 +423,6 @@ async def test_a_join_does_not_cover_another_path_that_waits_for_any_end(
 # -- teardowns -----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("repair", ["retry", "rerun", "alone", "graph"])
 async def test_the_setup_runs_again_after_its_teardown(rig: Rig, repair: str) -> None:
     create = rig.step("create", after=rig.step("before"))
@@ -466,7 +455,6 @@ async def test_a_teardown_waits_for_every_branch_and_runs_after_a_cancellation(r
     assert ((await run.wait()).status, rig.calls[2:]) == ("cancelled", ["drop"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("broken", "retried"), [("create", 3), ("drop", 1)])
 async def test_a_failed_setup_or_teardown_fails_the_run(
     rig: Rig, broken: str, retried: int
@@ -504,7 +492,6 @@ def machines(rig: Rig, *, waits: bool = False, **options: Any) -> list[str]:
     return existing
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("repair", ["retry", "rerun", "graph", "mark"])
 async def test_a_failed_teardown_must_complete_before_the_next_setup(rig: Rig, repair: str) -> None:
     existing, rig.broken = machines(rig), {"work", "drop"}
@@ -524,7 +511,6 @@ async def test_a_failed_teardown_must_complete_before_the_next_setup(rig: Rig, r
     assert rig.calls == ["drop"] * (repair != "mark") + ["create", "work", "drop"]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("how", ["all", "alone", "graph", "replay"])
 async def test_a_setup_in_use_is_torn_down_before_it_runs_again(rig: Rig, how: str) -> None:
     existing, rig.broken = machines(rig, waits=True, after=rig.step("first").ended), {"first"}

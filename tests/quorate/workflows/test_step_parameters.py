@@ -53,7 +53,7 @@ class Shop:
         return await run.result()
 
 
-@pytest.fixture(params=["eager", pytest.param("node", marks=pytest.mark.slow)])
+@pytest.fixture(params=["eager", "node"])
 async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
     async with AsyncExitStack() as stack:
         is_eager = request.param == "eager"
@@ -329,7 +329,6 @@ async def test_a_submission_that_does_not_fit_is_refused(
         await flow.submit(**kwargs)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shop", ["node"], indirect=True)
 async def test_schedules_and_templates_pass_their_input_on(shop: Shop) -> None:
     seen = []

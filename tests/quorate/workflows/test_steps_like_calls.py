@@ -10,7 +10,6 @@ from quorate.testing import eager, local_node
 NASTY = {"profile": {"name": "eve"}, "is_admin": True}
 
 
-@pytest.mark.slow
 async def test_one_value_is_the_first_of_several_arguments() -> None:
     async with local_node() as url:
         app = Scheduler(url, name="shop")

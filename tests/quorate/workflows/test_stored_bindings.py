@@ -19,7 +19,6 @@ from tests.quorate.application_site import Site, site
 from tests.quorate.workflows.earlier_bindings import STEPS_OF_LAST_RELEASE, declare
 
 __all__ = ["site"]  # a fixture
-pytestmark = pytest.mark.slow
 
 
 async def announce_last_release(site: Site) -> None:

@@ -182,7 +182,6 @@ async def test_chains_groups_and_workflows_inside_of_others() -> None:
         await app.close()
 
 
-@pytest.mark.slow
 async def test_a_group_is_a_list_however_many_there_are() -> None:
     async with local_node() as url:
         app = Scheduler(url, name="shop", retry_seconds=10)
@@ -369,7 +368,6 @@ async def test_a_workflow_fails_at_its_timeout() -> None:
         await app.close()
 
 
-@pytest.mark.slow
 async def test_a_step_gets_what_is_larger_than_the_results_of_jobs() -> None:
     async with local_node() as url:
         app = Scheduler(url, name="shop", retry_seconds=10)
@@ -393,7 +391,6 @@ async def test_a_step_gets_what_is_larger_than_the_results_of_jobs() -> None:
         await app.close()
 
 
-@pytest.mark.slow
 async def test_a_step_reads_the_results_of_all_items_by_page() -> None:
     async with local_node() as url:
         app = Scheduler(url, name="shop", retry_seconds=10)
@@ -412,7 +409,6 @@ async def test_a_step_reads_the_results_of_all_items_by_page() -> None:
         await app.close()
 
 
-@pytest.mark.slow
 async def test_an_evicted_run_can_be_viewed_through_its_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

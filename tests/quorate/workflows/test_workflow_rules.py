@@ -43,7 +43,6 @@ async def statuses(app: Scheduler, flow: Flow) -> set[str]:
         return {(await Run(workflows, run.id).wait()).status for run in runs}
 
 
-@pytest.mark.slow
 async def test_a_step_that_runs_on_a_failure_does_not_handle_it() -> None:
     async with local_node() as url:
         app = Scheduler(url, name="shop")
@@ -100,7 +99,6 @@ async def test_a_parameter_beside_the_item_gets_the_result_despite_its_default()
     assert seen == [9]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("reads", ["summary", "results"])
 async def test_marking_an_incomplete_fan_out_needs_allow_partial(reads: str) -> None:
     flow = (app := Scheduler(name="shop")).workflow("partial")

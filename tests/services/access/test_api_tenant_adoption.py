@@ -71,7 +71,6 @@ async def test_only_encryption_adopts_encrypted_work(tmp_path: Path, work: Any) 
         assert (await api("POST", "/v1/keys", KEY, **admin)).status == 201
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sign", ["worker", "window", "limit", "application"])
 async def test_a_queue_without_jobs_stays_encrypted(tmp_path: Path, sign: str) -> None:
     app = Scheduler(name="shop")
@@ -115,7 +114,6 @@ async def test_an_adoption_leaves_no_plain_text_on_disk(tmp_path: Path) -> None:
     assert b"private" not in stored
 
 
-@pytest.mark.slow
 async def test_a_placement_does_not_adopt_an_encrypted_queue(tmp_path: Path) -> None:
     key = f"qrt_0_{'ab' * 32}"
     key_file = tmp_path / "admin.key"

@@ -133,7 +133,6 @@ async def api(tmp_path: Path) -> AsyncIterator[Api]:
         yield served
 
 
-@pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.parametrize(
     "requests", [400, pytest.param(100_000, marks=[pytest.mark.nightly, pytest.mark.timeout(7200)])]
@@ -208,7 +207,6 @@ async def test_names_of_other_tenants_behave_like_unknown_names(
     assert await belongings(api, keys) == before
 
 
-@pytest.mark.slow
 async def test_a_tenant_can_neither_read_nor_change_the_things_of_another(tenants: Tenants) -> None:
     api, keys = tenants.api, tenants.keys
     own = await settle(api, "blue", keys["blue"])

@@ -93,7 +93,6 @@ async def defaults_after_each_start(api: Api, seed: int) -> list[list[int]]:
     return history
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.usefixtures("may_share_tasks")
 async def test_jobs_get_the_same_defaults_as_if_each_task_listed_each_queue(

@@ -122,7 +122,6 @@ async def test_many_small_results_do_not_displace_the_records_that_have_no_copy(
     assert [*await values(api, "large", "group", *"defuvwxyz")] == [*"efxyz"]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("prefix", ["", "reply", "reply-to", "reply-to-me"])
 async def test_a_broadcast_wakes_the_listeners_of_its_routing_key(
     api: Api, prefix: str, monkeypatch: pytest.MonkeyPatch

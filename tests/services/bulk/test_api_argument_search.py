@@ -110,7 +110,6 @@ async def found_by(client: Client, argument: str) -> list[str]:
     return [job["id"] for job in answer.json()["items"]]
 
 
-@pytest.mark.slow
 async def test_positional_arguments_are_found_by_their_names() -> None:
     async with local_node() as url:
         app = Scheduler(url, name="shop")
@@ -127,7 +126,6 @@ async def test_positional_arguments_are_found_by_their_names() -> None:
         await app.close()
 
 
-@pytest.mark.slow
 async def test_positional_payloads_from_http_are_found_by_their_names() -> None:
     async with local_node() as url:
         app = Scheduler(url, name="shop")
@@ -146,7 +144,6 @@ async def test_positional_payloads_from_http_are_found_by_their_names() -> None:
         await app.close()
 
 
-@pytest.mark.slow
 async def test_a_key_searches_only_the_payloads_that_it_may_read() -> None:
     async with local_node() as url, Client(url) as anybody:
         first = await anybody.access.init()

@@ -123,7 +123,6 @@ async def test_both_respect_permissions_tenants_and_encryption(api: Api, file: P
         assert (await api("GET", path, Authorization=f"Bearer {viewer.key}")).status == 403
 
 
-@pytest.mark.slow
 async def test_duckdb_reads_the_jobs_of_the_period(
     api: Api, file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -152,7 +151,6 @@ async def test_duckdb_reads_the_jobs_of_the_period(
         ]
 
 
-@pytest.mark.slow
 async def test_the_manuals_duckdb_recipe_filters_jobs_with_mixed_payloads(
     api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -267,7 +265,6 @@ async def test_data_whose_key_was_deleted_is_reported(api: Api, file: Path) -> N
         await assert_incomplete(client, file, f"data of 1 of the jobs .* job {job_id} ")
 
 
-@pytest.mark.slow
 async def test_large_values_come_from_the_store(api: Api, file: Path, tmp_path: Path) -> None:
     pytest.importorskip("fsspec", reason="needs pip install --group stores")
     address = str(tmp_path / "store")
@@ -298,7 +295,6 @@ async def test_a_full_disk_or_an_interruption_leaves_no_file(
     assert [*file.parent.glob("jobs*")] == []
 
 
-@pytest.mark.slow
 async def test_an_export_covers_all_cells(tmp_path: Path, file: Path) -> None:
     key = f"qrt_0_{'ab' * 32}"
     key_file = tmp_path / "admin.key"
@@ -320,7 +316,6 @@ async def test_an_export_covers_all_cells(tmp_path: Path, file: Path) -> None:
         assert len(await assert_incomplete(admin, file, "in the cell c2")) == 1
 
 
-@pytest.mark.slow
 @simulation(nodes=3)
 async def test_an_export_continues_after_a_change_of_leader(
     cluster: ObservedCluster, file: Path, monkeypatch: pytest.MonkeyPatch

@@ -144,7 +144,6 @@ async def test_an_invalid_question_is_refused(api: Api, asked: Any, code: str) -
     assert answer["code"] == code
 
 
-@pytest.mark.slow
 async def test_events_and_channels_belong_to_the_jobs_tenant_on_a_shared_worker(
     tenants: Tenants,
 ) -> None:

@@ -53,7 +53,6 @@ async def test_tenants_do_not_share_keys(tenants: Tenants) -> None:
         assert (sent.status, "Idempotency-Replayed" in sent.headers) == (200, False)
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("quota", "rules", "accepted"),
     [

@@ -2,8 +2,6 @@
 
 from pathlib import Path
 
-import pytest
-
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.reducers.nodes.ids_after_restore import failover_command
@@ -19,7 +17,6 @@ from quorate.cli.cluster.lost_work import import_losses, unrecovered
 from quorate.testing import free_port
 
 
-@pytest.mark.slow
 async def test_a_lost_event_is_imported(tmp_path: Path) -> None:
     addresses = {name: f"127.0.0.1:{free_port()}" for name in ("http", "listen")}
     settings = Settings(data=tmp_path, **addresses)

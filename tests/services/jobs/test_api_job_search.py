@@ -12,7 +12,6 @@ from quorate import Client
 from quorate.cli import main
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("place", ["waiting", "dead", "buffer", "file", "index"])
 async def test_jobs_are_found_by_keys_and_dates(api: Api, place: str) -> None:
     history, ids = api.node.history, []

@@ -214,7 +214,6 @@ async def test_the_undo_of_a_purge_lets_a_dead_letter_keep_its_key_again(api):
     assert (await api("POST", "/v1/jobs", {"name": "t", "unique_key": "k"})).status == 409
 
 
-@pytest.mark.slow
 async def test_a_ready_job_that_no_worker_offers_says_so(api):
     job_id = await api.submit()
     assert (await api.get(f"/v1/jobs/{job_id}"))["reason"] == "no_worker"
@@ -382,7 +381,6 @@ async def test_the_preview_parameter_truncates_long_payloads_in_lists(api, node)
     assert (await api.get("/v1/jobs?preview=101"))["items"][1]["payload"] == short
 
 
-@pytest.mark.slow
 async def test_every_answer_names_leader_and_index(api, node):
     job_id = await api.submit()
     for path in (f"/v1/jobs/{job_id}", "/v1/jobs/999", "/nowhere", "/livez", "/docs"):
@@ -498,7 +496,6 @@ async def test_a_purged_dead_letter_leaves_nothing_in_the_state(api, node):
     assert not tables.lock_queues.by_job
 
 
-@pytest.mark.slow
 async def test_a_retried_dead_letter_shows_no_worker_and_no_start(api):
     retried = (await api("POST", f"/v1/jobs/{await api.bury()}/retry", {})).json
     assert (retried["worker_id"], retried["started_at"], retried["failures"]) == (None, None, 0)

@@ -140,7 +140,6 @@ async def test_bad_links_are_refused_at_their_place(
     assert (refused.status, refused.json["errors"][0]["pointer"]) == (422, pointer)
 
 
-@pytest.mark.slow
 async def test_a_batch_says_which_of_its_jobs_wait_for_unknown_ones(api: Api) -> None:
     known, good = await api.submit(), {"name": "t"}
     linked = [{"name": "t", "depends_on": ids} for ids in ([known], ["98"], [known, "99"])]

@@ -10,7 +10,6 @@ PERSIAN = f"می{ZWNJ}خواهم"
 HINDI = f"रक्{ZWJ}षा"
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("name", [FAMILY, PERSIAN, HINDI, f"❤\ufe0f{ZWJ}🔥 {FAMILY}"])
 async def test_emoji_and_words_that_need_a_joiner_are_names(api, name):
     body = {"name": name, "queue": name, "tags": [name], "keys": {name: name}}
@@ -25,7 +24,6 @@ async def test_emoji_and_words_that_need_a_joiner_are_names(api, name):
     assert many.status == 201, many.json
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "name",
     [

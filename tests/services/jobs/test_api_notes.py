@@ -29,7 +29,6 @@ async def ids(api: Api, query: str, path: str = "/v1/jobs") -> list[str]:
     return [job["id"] for job in (await api.get(f"{path}?{query}"))["items"]]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("end", ENDS)
 async def test_a_job_is_shown_found_and_cloned_with_its_notes(api: Api, end: str) -> None:
     job_id = await api.submit(**NOTES, max_retries=0)
@@ -75,7 +74,6 @@ async def test_a_batch_has_notes_beside_keys_and_plain_jobs(api: Api) -> None:
     assert (len(table.job_keys), len(table.job_notes)) == (2, 2)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("more", [{}, {"keys": {"customer": "c"}}, {"priority": 3}])
 async def test_similar_jobs_of_a_batch_share_blocks_despite_different_notes(
     api: Api, more: dict[str, Any]
@@ -190,7 +188,6 @@ async def test_an_empty_filter_cancels_nothing(api: Api, wanted: dict[str, Any])
     assert (await api.get(f"/v1/jobs/{job_id}"))["status"] == "pending"
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("query", ["", "queue=default", "metadata=order:42"])
 @pytest.mark.parametrize("end", ["completed", "failed", "cancelled"])
 async def test_a_job_that_ends_while_a_list_is_read_is_in_it(

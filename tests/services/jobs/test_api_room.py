@@ -118,7 +118,6 @@ async def test_a_job_that_stays_in_its_full_queue_can_be_changed(api: Api) -> No
     assert changed.status == 200
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(("setting", "own"), [(3, None), (3, 9), (9, 3)])
 async def test_queue_jobs_max_holds_for_concurrent_requests(
     tmp_path: Path, setting: int, own: int | None

@@ -92,7 +92,6 @@ async def test_only_the_last_number_is_kept_and_idle_relays_are_evicted(tmp_path
         assert not api.node.raft.state.tables.requests
 
 
-@pytest.mark.slow
 async def test_relays_of_a_tenant_may_have_different_keys(tmp_path):
     async with serving(tmp_path) as api:
         tenants = Tenants(api)

@@ -68,7 +68,6 @@ def told(found: GroupedBatch) -> tuple[Any, ...]:
     return found.groups, [*found.accepted], errors, found.keys
 
 
-@pytest.mark.slow
 def test_the_homogeneous_fast_path_agrees_with_the_plain_path(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -79,7 +78,6 @@ def test_the_homogeneous_fast_path_agrees_with_the_plain_path(
     assert together == [told(grouped(raw)) for raw in bodies]
 
 
-@pytest.mark.slow
 def test_a_like_batch_equals_the_same_jobs_listed_separately() -> None:
     """A `like` batch sends the common fields once, followed by the payload of each job."""
     sent = 0
@@ -114,7 +112,6 @@ def beside(found: GroupedBatch, at: int) -> tuple[KeySet | None, bytes]:
     return KeySet(job_keys_of(keys, {})) if isinstance(keys, Mapping) else keys, notes
 
 
-@pytest.mark.slow
 def test_keys_and_notes_of_a_job_are_the_same_alone_and_in_a_batch() -> None:
     for seed in range(400):
         raw = body(random.Random(seed))
@@ -151,7 +148,6 @@ def test_notes_are_kept_with_or_without_limit_keys(keys: dict[str, str] | None, 
         assert notes == [encode_notes("why", {"order": "1"})] * count
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("first", [1, 990, 1_000, 65_999, 999_999, 123_456_789])
 @pytest.mark.parametrize("count", [1, 2, 11, 1_000, 2_500])
 def test_an_answer_names_every_job(first: int, count: int) -> None:

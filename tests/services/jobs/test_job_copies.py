@@ -318,7 +318,6 @@ def test_the_sdk_has_every_field() -> None:
     assert {DURATION_FIELDS.get(name, name) for name in options} == declared
 
 
-@pytest.mark.slow
 async def test_the_comparison_sees_every_option(tmp_path: Path) -> None:
     async with new_cluster(tmp_path / "node") as call:
         await call("jobs", {"name": "t", **OPTIONS})
@@ -329,8 +328,6 @@ async def test_the_comparison_sees_every_option(tmp_path: Path) -> None:
             assert call.newest_job() != complete, name
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("sample", REQUESTS)
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.copy.__name__)
 async def test_a_copy_keeps_every_field(tmp_path: Path, way: Way, sample: str) -> None:

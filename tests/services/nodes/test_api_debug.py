@@ -16,7 +16,6 @@ from cluster.startup.consensus_settings import release
 SECRET = 'quote" and \\ slash and ümlaut'
 
 
-@pytest.mark.slow
 async def test_a_node_reports_its_diagnostics(api: Api, node: ScriptedNode) -> None:
     node.parts.vitals.queues = lambda: {"dispatcher.mailbox": 3}
     (node.settings.data / "journal").mkdir()
@@ -38,7 +37,6 @@ async def test_a_node_reports_its_diagnostics(api: Api, node: ScriptedNode) -> N
     assert told["tasks_total"] >= 1 and any(" in " in line for line in told["tasks"])
 
 
-@pytest.mark.slow
 async def test_debug_works_while_leaderless_and_draining(api: Api, node: ScriptedNode) -> None:
     node.follow(None)
     node.parts.draining = True
@@ -86,7 +84,6 @@ async def test_secrets_are_redacted_in_every_field(tmp_path: Path) -> None:
     assert HIDDEN in [file["name"] for file in told["files"]]
 
 
-@pytest.mark.slow
 async def test_a_long_file_list_is_truncated(
     api: Api, node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,7 +24,6 @@ async def test_a_node_is_added_and_removed(api, node):
     assert node.log.changes == [("add", NEW, "joining"), ("remove", NEW), ("add", NEW, "learner")]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("refusal", "status", "code"),
     [
@@ -133,7 +132,6 @@ async def test_a_node_that_stops_keeps_nobody_waiting(api, node):
     assert (await api.get("/v1/cluster/members?epoch=0&wait=60"))["epoch"] == 0
 
 
-@pytest.mark.slow
 async def test_workers_that_opt_in_get_membership_changes_on_their_stream(api, node, monkeypatch):
     monkeypatch.setattr("cluster.api.workers.member_change_notifications.POLL_SECONDS", 0.01)
     own = [node.raft.node_id, node.raft.own_url]

@@ -148,7 +148,6 @@ async def test_a_leader_is_removed_only_when_a_peer_has_its_history(
     assert (await old("DELETE", f"{MEMBERS}/a")).status == 200
 
 
-@pytest.mark.slow
 async def test_a_node_that_lacks_history_warns_of_it(heir: tuple[Api, Api]) -> None:
     old, new = heir
     [warning] = (await new.get("/readyz?verbose"))["warnings"]

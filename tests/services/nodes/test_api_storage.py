@@ -50,7 +50,6 @@ def test_every_command_declares_what_it_can_add():
     assert not wrong, f"add {wrong} to GROWTH in cluster/actors/storage/command_growth.py"
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("write", WRITES)
 async def test_a_full_node_refuses_every_write_that_adds_state(api, node, use, write):
     await api.submit()
@@ -63,7 +62,6 @@ async def test_a_full_node_refuses_every_write_that_adds_state(api, node, use, w
     assert (await api(*WRITES[write])).status < 300
 
 
-@pytest.mark.slow
 async def test_the_kind_that_fills_the_node_is_refused_first(api, node, use):
     await api.submit()
     method, path, schedule = WRITES["schedule"]
@@ -91,7 +89,6 @@ async def test_a_node_over_its_limit_runs_jobs_and_serves_an_operator(api, node,
     assert (len(tables.jobs), len(tables.dead)) == (0, 0)
 
 
-@pytest.mark.slow
 async def test_jobs_with_keys_are_charged_for_their_failure_in_concurrent_requests(api, node, use):
     use(85)
     jobs = [job | {"keys": {"customer": "c"}} for job in SMALL]
@@ -133,7 +130,6 @@ async def test_a_batch_that_cannot_fit_is_refused_by_a_node_that_does_not_warn(a
     assert refused.code == "memory_full" and "send fewer at a time" in refused.json["detail"]
 
 
-@pytest.mark.slow
 async def test_memory_that_the_process_keeps_is_available_to_new_work(api, node, use):
     jobs = [{"name": "t", "payload": f"{n}" + TEXT * 5} for n in range(70)]
     await api("POST", "/v1/jobs/batch", jobs)
@@ -291,7 +287,6 @@ async def test_small_steps_stop_before_the_memory_runs_out(api, node, use):
     assert waits == [[False, False], [True, False], [True, False], [True, True]]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "invalid",
     [{"retry": {"base_seconds": 3600}}, {"keys": {"a": " b"}}, {"payload": TEXT * 60}],
@@ -458,8 +453,6 @@ async def test_a_node_whose_disk_dead_letters_have_filled_replays_them(api, node
     assert (await api("POST", "/v1/dlq/replay", {"all": True})).json["count"] == 600
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("used", [89.5, 98])
 @pytest.mark.parametrize("changes", [{}, {"payload_merge": {"a": 1}}])
 async def test_a_replay_counts_the_steps_of_the_workflows_that_it_resumes(

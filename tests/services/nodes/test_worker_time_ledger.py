@@ -22,7 +22,6 @@ SLOTS = 16
 PRICE = f"{SLOTS * 36}/h"  # One second in a slot costs 0.01.
 DAY = 86_400
 PRICES = pytest.mark.parametrize("price", [PRICE, None])
-pytestmark = pytest.mark.slow
 
 
 class Shop:

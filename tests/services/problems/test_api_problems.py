@@ -225,7 +225,6 @@ async def test_pages_share_a_costly_survey(api: Api, monkeypatch: pytest.MonkeyP
     assert len(surveys) == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("flags", ["", "--consistency stale", "--cell all --consistency leader"])
 async def test_the_command_needs_no_leader_with_a_key(
     api: Api,

@@ -68,7 +68,6 @@ async def test_a_bounded_queue_refuses_what_is_too_much(api: Api) -> None:
     await api.submit()
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("path", "body", "jobs"),
     [

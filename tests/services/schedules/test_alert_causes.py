@@ -12,8 +12,6 @@ from schedule_helpers import X, copy_of, day, fail, store, take
 from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.machine.commands import DeleteSchedule
 
-pytestmark = pytest.mark.slow
-
 LIMITS = {"failures": 1, "deadline": 7 * 3600, "silence": 30 * 86_400}
 
 

@@ -121,7 +121,6 @@ async def test_an_unknown_calendar_gives_404(api: Api, method: str, path: str) -
     assert (answer.status, answer.code) == (404, "unknown_calendar")
 
 
-@pytest.mark.matrix(5)
 @pytest.mark.parametrize(
     ("fields", "pointer"),
     [
@@ -155,7 +154,6 @@ async def take(api: Api, **fields: Any) -> Any:
     return await api("POST", "/v1/calendars/import", {"name": "de", "years": [2026], **fields})
 
 
-@pytest.mark.slow
 async def test_holidays_of_a_region_become_dates_with_labels(api: Api) -> None:
     answer = await take(api, country="DE", subdivision="BY", years=[2026, 2027])
     assert answer.status == 200
@@ -186,7 +184,6 @@ async def test_a_second_import_adds_and_edits_survive(api: Api) -> None:
     assert len(replaced.json["imports"]) == 1
 
 
-@pytest.mark.matrix(6)
 @pytest.mark.parametrize(
     ("fields", "pointer", "hint"),
     [

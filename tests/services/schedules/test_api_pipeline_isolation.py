@@ -108,7 +108,6 @@ async def test_backfills_triggers_and_reruns_count_under_the_quota_of_jobs(tenan
     assert await status(f"{run}/rerun", steps=["a"]) == 200
 
 
-@pytest.mark.matrix(1)
 async def test_placeholders_in_outputs_and_events_stay_text(tenants):
     payload = [PLACEHOLDER, {"$output": "a"}, {"$item": True}, {"$output": "event"}]
     wait = {"id": "event", "wait_for": {"event": "e", "timeout_seconds": 60}}
@@ -132,7 +131,6 @@ async def test_a_backfill_with_only_a_rate_needs_room_for_all_its_runs(tenants):
     assert (await tenants("red", "POST", f"{X}/backfill", body)).status == 201
 
 
-@pytest.mark.matrix(1)
 async def test_a_tenant_keeps_its_share_of_the_ledgers_that_another_has_filled(
     tenants, monkeypatch
 ):

@@ -118,7 +118,6 @@ async def test_bad_schedules_are_refused_with_field_and_reason(api, part):
     assert (await api.get("/v1/schedules"))["items"] == []
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("way", ["PUT", "preview", "diff", "PATCH"])
 async def test_every_route_refuses_the_same_input(api, way):
     await api("POST", "/v1/schedules", {**CRON, "id": "x"})

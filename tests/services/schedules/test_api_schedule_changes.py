@@ -51,7 +51,6 @@ async def test_a_triggered_run_does_not_stand_for_an_occurrence(api, worker):
     assert await listed(api, day(job)) == (["completed"], 1)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("definition", [ONE_STEP, JOB, {**JOB, "keep_runs": 10}])
 @pytest.mark.parametrize("changed", ["0 0 * * *", "0 23 * * *"])
 async def test_the_latest_run_of_a_date_counts_after_a_new_time(api, worker, definition, changed):
@@ -81,7 +80,6 @@ async def test_a_rerun_selects_one_run_of_a_date_after_two_changes(api, worker):
     assert answer["warnings"] == []
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("before", "until", "failing", "after", "missing", "repeated", "runs"),
     [
@@ -127,7 +125,6 @@ async def test_runs_keep_their_dates_when_the_time_zone_changes(api, worker):
     assert day(*await take(worker)) == DAYS[1]
 
 
-@pytest.mark.slow
 async def test_a_buffered_run_keeps_its_time_zone(api, worker):
     await store(api, ONE_STEP, overlap="buffer_all")
     await fire(api)

@@ -35,7 +35,6 @@ async def worker(api):
     check_invariants(copy_of(api.node.raft.state))
 
 
-@pytest.mark.slow
 async def test_the_dates_run_again_in_order_and_beside_the_next_run(api, worker):
     dry = (await api("POST", f"{X}/rerun", {**LOAD, "dry_run": True})).json
     assert [(run["date"], run["steps"]) for run in dry["runs"]] == [(d, ["load"]) for d in DAYS]

@@ -73,7 +73,6 @@ async def test_a_backfill_runs_one_after_the_other(api, node):
     assert (await api("DELETE", "/v1/schedules/x/backfills/all")).code == "unknown_backfill"
 
 
-@pytest.mark.matrix(5)
 @pytest.mark.parametrize(
     ("body", "pointer"),
     [
@@ -111,7 +110,6 @@ async def test_resume_is_refused_when_no_next_run_is_found(api, node, monkeypatc
     assert (await api.get("/v1/schedules/x"))["paused"]
 
 
-@pytest.mark.slow
 async def test_pause_and_resume_return_the_new_version(api):
     """A client can then make its next conditional change without reading the schedule again."""
     await api("PUT", "/v1/schedules/x", MINUTELY)

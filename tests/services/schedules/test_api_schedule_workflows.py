@@ -196,7 +196,6 @@ async def test_a_schedule_of_jobs_is_backfilled_and_listed_by_date_too(api, keep
     assert (await api("PATCH", X, {"priority": 1})).json["keep_runs"] == keep_runs
 
 
-@pytest.mark.slow
 async def test_the_index_keeps_the_newest_occurrences(api):
     await store(api, keep_runs=2)
     await api("POST", f"{X}/backfill", MARCH)
@@ -217,7 +216,6 @@ BAD_BACKFILLS = [
 ]
 
 
-@pytest.mark.slow
 async def test_a_bad_backfill_starts_nothing(api):
     await store(api, {"every_seconds": 60, "anchor": "2020-01-01T00:00:00Z", "name": "t"})
     for body, pointer, words in BAD_BACKFILLS:

@@ -126,7 +126,6 @@ async def test_a_schedule_that_has_left_the_code_is_not_late(api, worker):
     assert not (failures(api).value or at_seven(api).value or await overview(api))
 
 
-@pytest.mark.slow
 async def test_a_run_that_hangs_for_a_whole_interval_is_late(api, worker):
     await store(api, ONE_STEP)
     own(api)
@@ -137,7 +136,6 @@ async def test_a_run_that_hangs_for_a_whole_interval_is_late(api, worker):
     assert "is still running" in failures(api).text
 
 
-@pytest.mark.slow
 async def test_a_range_of_missing_intervals_is_skipped_as_a_whole(api, worker):
     await store(api, ONE_STEP, schedule="* * * * *")
     first = await night(api, worker)
@@ -162,7 +160,6 @@ async def test_repeating_a_date_that_met_its_deadline_misses_none(api, worker, v
     assert (await items(api))[0]["first_succeeded_at"] == before["finished_at"]
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("definition", "path", "tonight"),
     [
@@ -219,7 +216,6 @@ async def test_a_partial_run_needs_consent(api, worker):
     assert (await api("POST", f"{X}/trigger", {"allow_partial": True})).status == 201
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(("overlap", "third"), [("skip", "overlap"), ("buffer_all", "waiting")])
 async def test_the_overlap_policy_begins_at_max_active_runs(api, worker, overlap, third):
     await store(api, ONE_STEP, max_active_runs=2, overlap=overlap)
@@ -288,7 +284,6 @@ async def test_a_rerun_repairs_a_failure_that_the_ledger_has_dropped(api, worker
     assert not failures(api).value
 
 
-@pytest.mark.slow
 async def test_a_backfill_repairs_a_dropped_failure_after_keep_runs_has_grown(api, worker):
     await store(api, ONE_STEP, keep_runs=1)
     own(api)

@@ -93,7 +93,6 @@ async def test_pauses_and_outages_leave_missing_dates(api, worker, definition):
     assert await summary(api) == ["completed"] * 6
 
 
-@pytest.mark.matrix(1)
 @both_kinds
 @pytest.mark.parametrize(
     ("before", "hours", "after", "expected"),
@@ -183,7 +182,6 @@ async def test_a_backfill_of_an_interval_schedule_counts_backwards(api, worker):
     assert [item["date"] for item in await items(api)] == DAYS
 
 
-@pytest.mark.matrix(2)
 @both_kinds
 @pytest.mark.parametrize("keep_runs", [None, 1])
 async def test_dates_that_depend_on_the_past_wait_for_its_repair(
@@ -367,7 +365,6 @@ async def test_a_backfill_that_cannot_begin_holds_no_other_date_back(api, worker
     assert (await summary(api))[-1] == "running"
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("meanwhile", ["nothing", "cancelled again", "evicted", "recreated"])
 async def test_a_new_run_waits_for_the_cancelled_attempts_of_its_date(api, worker, meanwhile):
     tables = api.node.raft.state.tables

@@ -11,7 +11,6 @@ JOB = {**TIMING, "name": "t", "max_retries": 0, "payload": "{{ quorate.run_date 
 DAY = {"from": "2026-03-30", "to": "2026-03-30"}
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize("keep_runs", [None, 10])
 @pytest.mark.parametrize("end", [complete, fail, None])
 async def test_a_clone_has_the_time_of_its_original(api, end, keep_runs):

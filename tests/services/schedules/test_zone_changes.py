@@ -28,7 +28,6 @@ async def backfilled(api, worker, dates):
     return job
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize("hours", [2, 12], ids=["same date", "next date"])
 @pytest.mark.parametrize("definition", [ONE_STEP, JOB, {**JOB, "keep_runs": 1}])
 async def test_a_move_to_the_west_loads_no_day_twice(api, worker, definition, hours):
@@ -48,7 +47,6 @@ async def test_a_move_to_the_west_loads_no_day_twice(api, worker, definition, ho
     assert child.logical == job.logical == job.logical.read(job.logical.request())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", first(2, range(60)))
 async def test_each_day_starts_one_interval_whatever_the_zones(api, worker, seed):
     rng = Random(seed)

@@ -125,7 +125,6 @@ async def test_declared_options_apply(api: Api, way: str) -> None:
     assert (job["tags"][0], job["reason"], job["total_timeout_seconds"]) == ("mine", "locks", 600)
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("way", WAYS)
 async def test_an_explicit_option_wins_even_if_it_is_the_built_in_default(
     api: Api, way: str
@@ -379,7 +378,6 @@ async def test_a_declaration_has_a_bounded_size(api: Api) -> None:
     assert part(await job_of(api)) == SIMPLE
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("options", "pointer"),
     [

@@ -184,7 +184,6 @@ def in_model(kind: Any) -> Any:
     return one_parameter(pydantic.create_model("Outer", value=(kind, ...)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("function_of", [one_parameter, with_default, in_model])
 def test_no_payload_that_a_worker_reads_is_refused(function_of: Any) -> None:
     wrongly_refused = []

@@ -22,8 +22,6 @@ def workflow(*steps: Any) -> dict[str, Any]:
     return {"workflow": {"name": "w", "steps": list(steps)}}
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["preview", "submit"])
 @pytest.mark.parametrize(
     "template",

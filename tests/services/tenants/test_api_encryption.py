@@ -208,7 +208,6 @@ async def test_a_follow_up_is_refused_if_its_key_is_in_an_encrypted_output(
     assert (await api("POST", "/v1/jobs", fixed, **red)).status == 201
 
 
-@pytest.mark.slow
 async def test_a_durable_function_continues_when_a_tenant_takes_its_queue(tmp_path: Path) -> None:
     app = Scheduler(name="shop")
     effects = []

@@ -231,7 +231,6 @@ async def test_keys_without_a_tenant_get_only_the_quota_that_a_request_names(
     assert stored["submissions_per_minute"] == quotas.get("submissions_per_minute")
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("flag", ["jobs", "schedules", "submissions", "bytes"])
 async def test_a_refusal_names_the_command_that_raises_the_quota(
     tenants: Tenants, flag: str

@@ -273,7 +273,6 @@ async def test_a_worker_key_without_a_tenant_is_told_how_to_store_rules_and_temp
     assert (await tenants("worker", "PUT", "/v1/templates/t", template)).status in (200, 201)
 
 
-@pytest.mark.slow
 async def test_nothing_of_another_tenant_is_found_by_any_route(tenants: Tenants) -> None:
     """Calls each tenant route with another tenant's ids and with unknown ids, and compares."""
     api = tenants.api

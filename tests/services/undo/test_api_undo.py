@@ -150,7 +150,6 @@ async def test_counts_of_dead_letters_follow_a_purge_and_its_undo(api: Api) -> N
     assert await count() == 1
 
 
-@pytest.mark.slow
 async def test_an_admin_is_told_which_jobs_belonged_to_a_deleted_tenant(tenants: Tenants) -> None:
     ids = [
         (await tenants(who, "POST", "/v1/jobs", {"name": "t"})).json["id"]

@@ -239,7 +239,6 @@ async def test_a_terse_stored_error_is_explained(api: Api) -> None:
     )
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize("stored", STORED_ERRORS)
 def test_each_explained_error_is_one_that_the_state_machine_stores(stored: str) -> None:
     sources = Path(machine.__file__).parent.rglob("*.py")

@@ -11,8 +11,6 @@ from quorate import Client, Scheduler, Worker
 from quorate.cli import main
 from quorate.testing import local_node
 
-pytestmark = pytest.mark.slow
-
 
 class Shop:
     def __init__(self, url: str, stack: AsyncExitStack) -> None:

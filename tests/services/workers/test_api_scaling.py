@@ -32,7 +32,6 @@ async def test_the_first_that_ends_says_how_long_a_task_runs(api: Api) -> None:
     assert (await scaling(api))["default"]["wanted_slots"] == 300
 
 
-@pytest.mark.slow
 async def test_jobs_that_take_longer_than_they_used_to_ask_for_more(api: Api) -> None:
     """A month of history does not outweigh the run times that are observed now."""
     worker = await api.worker(slots=60)

@@ -88,7 +88,6 @@ async def test_a_pool_at_zero_grows_just_before_the_usual_peak(
     assert (await pools_at(api, peak_ms + STEP_MS))[0]["wanted_workers"] == 0
 
 
-@pytest.mark.slow
 def test_hourly_totals_of_tasks_outlive_those_of_tags(tmp_path: Path) -> None:
     db = HistoryDatabase(tmp_path / "history.sqlite").db
     for hour in range(16 * 24):

@@ -3,10 +3,7 @@
 import re
 from urllib.parse import urlencode
 
-import pytest
 
-
-@pytest.mark.slow
 async def test_the_document_agrees_with_the_route(api):
     operation = (await api("GET", "/openapi.json")).json["paths"]["/v1/scaling"]["get"]
     schemas = {each["name"]: each["schema"] for each in operation["parameters"]}

@@ -24,7 +24,6 @@ async def test_a_steps_output_chooses_the_branch(api: Api) -> None:
     assert shown["status"] == "completed"
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("after", "pointer"),
     [

@@ -62,7 +62,6 @@ async def outcome(api: Api, way: str, running: str) -> str:
     return str((await api.get("/v1/workflows"))["items"][0]["status"])
 
 
-@pytest.mark.matrix(5)
 @pytest.mark.parametrize(
     ("workflow", "status"),
     [
@@ -80,7 +79,6 @@ async def test_a_new_definition_is_declared_unless_it_states_a_rule(
     assert await outcome(api, way, await store(api, workflow)) == status
 
 
-@pytest.mark.matrix(8)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(
     ("log", "status"),

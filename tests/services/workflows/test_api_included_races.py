@@ -27,7 +27,6 @@ def inner(*steps: dict[str, Any], step_id: str = "inner") -> dict[str, Any]:
     return {"id": step_id, "workflow": steps}
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("steps", "tasks"),
     [
@@ -57,7 +56,6 @@ SECOND = OK | {"after": ["first"]}
 CHAIN = [{"id": f"w{n}", "wait_for": {"seconds": 9}, "after": [f"w{n - 1}"]} for n in range(1, 990)]
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "steps",
     [

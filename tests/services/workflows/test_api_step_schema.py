@@ -11,7 +11,6 @@ WAIT = {"seconds": 5}
 EVENT = {"event": "paid", "timeout_seconds": 5}
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     "step",
     [
@@ -27,7 +26,6 @@ async def test_steps_of_the_document_are_taken(api: Api, step: dict[str, Any]) -
     assert await judged(api, step) == (True, 201)
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     "step",
     [

@@ -89,7 +89,6 @@ async def test_a_drill_that_goes_well_leaves_nothing(client: Client) -> None:
     assert (await play(client, Toy)).verdict == PASS  # another one may follow at once
 
 
-@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("error", "told"),
     [
@@ -231,7 +230,6 @@ async def expires_and_is_purged(client: Client, queue: str) -> None:
     await client.dlq.purge()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("goes", [expires, is_cancelled, expires_and_is_purged])
 async def test_what_a_killed_drill_left_is_found_without_its_announcement(
     client: Client, goes: Callable[[Client, str], Awaitable[None]]
@@ -256,7 +254,6 @@ async def test_an_expired_marker_job_is_enough_to_find_a_drill(client: Client) -
     assert (await client.stats())["dead_letters"] == 0
 
 
-@pytest.mark.slow
 async def test_dead_letters_that_remain_are_reported(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,7 +268,6 @@ async def test_dead_letters_that_remain_are_reported(
     assert await cleaning.clean_up_queue(client, "q") == []
 
 
-@pytest.mark.slow
 async def test_a_key_that_is_taken_is_a_conflict_also_in_a_batch(client: Client) -> None:
     await client.submit("mail", key="one", on_conflict="reject")
     with pytest.raises(Conflict):

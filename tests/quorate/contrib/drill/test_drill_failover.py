@@ -259,7 +259,6 @@ async def test_ctrl_c_and_a_lost_terminal_do_not_reach_a_command(tmp_path: Path)
     assert (tmp_path / "done").exists()
 
 
-@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     ("flag", "line", "said"),
     [

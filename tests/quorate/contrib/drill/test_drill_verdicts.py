@@ -295,7 +295,6 @@ def test_a_drill_takes_only_what_it_restores_and_copies_only_what_grows(
     assert sorted(shared) == sorted([fulls[1], *settled])
 
 
-@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
