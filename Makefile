@@ -10,22 +10,22 @@ INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check --con
 
 include tests/lanes/parts.mk
 
-.PHONY: up test check room demo docs test-all test-full test-real quick compare nightly release-check sim chaos bench peers lab setup style dist lock api clean help
+.PHONY: up test check room demo docs test-all costs compare nightly release-check sim chaos bench peers lab setup style dist lock api clean help
 
 ##@ To begin
 
 up: setup  ## three nodes and two workers with a first job; says where to look and what to type next
 	@QUORATE_LOG_LEVEL=$${QUORATE_LOG_LEVEL:-warning} $(BIN)/python -m quorate dev examples.tasks:app --data .up --first-job checksum=100000
 
-test: style bytecode  ## ruff, the hermetic tests and one scenario on real processes; SHUFFLE=7 mixes the order
+test: style bytecode  ## ruff, the cheap hermetic tests and one scenario on real processes; SHUFFLE=7 mixes the order
 	+@$(RUN_QUICK)
 
 check: style  ## ruff, mypy --strict, import-linter and the other rules of tests/project/test_tidy.py; SLOW=yes adds mypy for macOS
 	@$(BIN)/mypy & $(BIN)/python -m pytest -n 0 tests/project/test_tidy.py; tidy=$$?; wait $$! && exit $$tidy
 	@$(if $(SLOW),$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin)
 
-room: setup  ## the hermetic tests of one subject, in every layer: make room ROOM=queues
-	@folders=$$($(BIN)/python -m tests.lanes.rooms '$(ROOM)') && $(PYTEST) -n 2 -m "not real and not nightly" $$folders
+room: setup  ## all tests of one subject, in every layer and in the browser: make room ROOM=queues
+	@. .ci/environment && paths=$$($(BIN)/python -m tests.lanes.rooms '$(ROOM)') && $(PYTEST) -n 2 -m "not nightly" $$paths
 
 demo: setup  ## three nodes, two workers, kill -9 of a worker and of the leader; exits 0 if nothing was lost
 	@$(BIN)/python -m chaos.live.demo
@@ -40,14 +40,8 @@ docs: setup  ## build the manual as a site in build/site
 test-all:  ## every check and test except the nightly ones; installs what they need, partly as root
 	@.ci/run --all
 
-test-full: setup  ## the hermetic tests that make test leaves out: the rest of each matrix, and the long searches
-	+@$(RUN_FULL)
-
-test-real: setup  ## the tests with real processes, sockets or clocks; one that fails runs twice more, alone
-	+@$(RUN_REAL)
-
-quick: style  ## ruff, and the hermetic tests of the state machine, actors, API and consensus
-	+@$(RUN_SERVER)
+costs: setup bytecode  ## record the CPU time of the cases that have no record, or with ALL=yes of all cases
+	+@. .ci/environment && $(RUN_COSTS)
 
 compare: setup  ## the same programs on the last release and on this checkout: make compare SUBJECT=limits
 	@$(INSTALL) --group sdk

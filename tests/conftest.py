@@ -33,7 +33,13 @@ __all__ = [
     "pytest_make_collect_report", "pytest_runtest_makereport",
 ]  # fmt: skip
 
-pytest_plugins = ["tests.lanes.plugin", "tests.lanes.results", "tests.lanes.shards"]
+pytest_plugins = [
+    "tests.lanes.costs",
+    "tests.lanes.plugin",
+    "tests.lanes.results",
+    "tests.lanes.selection",
+    "tests.lanes.shards",
+]
 
 # Compiling all tests takes longer than running those of one subject, so bytecode is written even if
 # PYTHONDONTWRITEBYTECODE is set.

@@ -10,9 +10,11 @@ real socket, and never waits for the real clock, so the machine's load cannot ch
 * `garbage` keeps garbage collections rare and short.
 * `results` writes the results of a run to a file.
 * `repeats` runs a real test that failed in CI twice more.
-* `shards` divides a long list of tests among several runs.
-* `parts.mk` divides the tests among the processes that `make` starts.
-* `rooms` finds the folders of one subject for `make room`.
+* `costs` records the CPU time of each case in `costs.txt`.
+* `selection` chooses the cases of `make test` and of CI by those records.
+* `shards` divides the tests among several processes.
+* `parts.mk` defines the processes that `make` starts.
+* `rooms` finds the tests of one subject for `make room`.
 * `allowed_skips` fails a skipped test in CI unless its reason is listed.
 * `nightly_parts` lists and runs the parts of `make nightly`.
 """

@@ -24,6 +24,7 @@ from quorate.testing.simulation.monkeypatching import patch_attribute
 STARTS_PROCESS = "starts a process"
 USES_SOCKET = "uses a real socket"
 WAITS = "waits for the real clock"
+TICKS = "lets a real node tick for too long"
 # An audit hook could see most of these calls, but would also slow down every call of `id`.
 FORBIDDEN = (
     (os, ("execv", "execve", "fork", "forkpty", "system"), STARTS_PROCESS),
@@ -36,6 +37,7 @@ ADVICE = (
     "If the real thing is the subject of this test, mark the test with `pytest.mark.real`. "
     "Otherwise make it an async test, which gets virtual time and an in-memory network."
 )
+SKIP_TIME = "Shorten its delays, or use `quorate.testing.simulated`, which skips idle time."
 REAL_MONOTONIC = time.monotonic
 REAL_SLEEP = time.sleep
 
@@ -79,9 +81,9 @@ class Guard:
         self.record(offence, detail)
         pytest.fail(self.violation)
 
-    def record(self, offence: str, detail: str) -> None:
+    def record(self, offence: str, detail: str, advice: str = ADVICE) -> None:
         """Makes the test fail when it ends."""
-        self.violation = self.violation or f"This hermetic test {offence} ({detail}). {ADVICE}"
+        self.violation = self.violation or f"This hermetic test {offence} ({detail}). {advice}"
 
     def _forbid(self, owner: Any, name: str, offence: str) -> None:
         self._check_before(owner, name, lambda *_: self.report(offence, f"{owner.__name__}.{name}"))

@@ -1,8 +1,8 @@
 """The pytest hooks that apply the rules of its lane to each test."""
 
+import os
 import re
 import time
-from collections import defaultdict
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -34,15 +34,9 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    _thin_matrices(items)
     for item in items:
         if _asks_for_mariadb(item):
             item.add_marker(pytest.mark.needs_program("mariadb"))
-        if item.get_closest_marker("extended") and item.get_closest_marker("counts_work"):
-            raise pytest.UsageError(
-                f"{item.nodeid} counts lost or repeated work, so CI must run it. Remove the marker "
-                "`extended` from it."
-            )
 
 
 def _asks_for_mariadb(item: pytest.Item) -> bool:
@@ -50,21 +44,6 @@ def _asks_for_mariadb(item: pytest.Item) -> bool:
     values = item.callspec.params.values() if hasattr(item, "callspec") else ()
     names = [*item.fixturenames, *(each for each in values if isinstance(each, str))]
     return "mariadb" in names or "mariadb_server" in names
-
-
-def _thin_matrices(items: list[pytest.Item]) -> None:
-    """Marks all but a few evenly spaced cases of each test with the marker `matrix` as slow."""
-    matrices: dict[str, list[pytest.Item]] = defaultdict(list)
-    for item in items:
-        markers = {marker.name for marker in item.iter_markers()}
-        if "matrix" in markers and markers.isdisjoint(("real", "slow", "nightly")):
-            matrices[item.nodeid.partition("[")[0]].append(item)
-    for cases in matrices.values():
-        (count,) = cases[0].get_closest_marker("matrix").args
-        kept = {len(cases) * number // count for number in range(count)}
-        for index, case in enumerate(cases):
-            if index not in kept:
-                case.add_marker(pytest.mark.slow)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -95,7 +74,8 @@ def _lane(request: pytest.FixtureRequest) -> Iterator[None]:
         if getattr(request.module, "sleep", None) is REAL_SLEEP:  # from time import sleep
             patch_attribute(stack, request.module, "sleep", _sleep)
         if is_async_test(request.node):
-            stack.enter_context(virtual_time(guard))
+            is_nightly = request.node.get_closest_marker("nightly") or os.environ.get("FULL_SIZE")
+            stack.enter_context(virtual_time(guard, limits_ticking=not is_nightly))
         yield
 
 

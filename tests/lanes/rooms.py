@@ -1,4 +1,4 @@
-"""Prints the folders that `make room ROOM=locks` runs: `python -m tests.lanes.rooms locks`."""
+"""Prints the tests that `make room ROOM=locks` runs: `python -m tests.lanes.rooms locks`."""
 
 import os
 import sys
@@ -7,6 +7,41 @@ from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
 LAYERS_WITH_SUBJECTS = ("machine", "services")
+BROWSER_TEST = "api/dashboard/test_{}_in_browser.py"
+# The browser tests share one folder, because they share their helpers. These are their subjects.
+SUBJECTS_IN_BROWSER = {
+    "alerts": ("alerts",),
+    "applications": ("applications",),
+    "bad_deploy": ("dead_letters",),
+    "budgets": ("limits",),
+    "bulk_actions": ("bulk", "dead_letters", "undo"),
+    "celery": ("broker",),
+    "checkins": ("schedules",),
+    "every_action": ("access", "jobs"),
+    "exact_edits": ("limits", "templates"),
+    "figures": ("queues", "workflows"),
+    "form_checks": ("applications", "templates"),
+    "forms": ("alerts", "jobs", "schedules"),
+    "key": ("access",),
+    "late_dates": ("schedules",),
+    "log": ("streams",),
+    "long_lists": ("alerts", "workers"),
+    "mailbox": ("mailboxes",),
+    "missing_dates": ("schedules",),
+    "needs_a_person": ("problems",),
+    "notes": ("jobs",),
+    "page": ("dead_letters", "nodes"),
+    "pipeline": ("schedules", "workflows"),
+    "questions": ("durable",),
+    "repairs": ("repairs",),
+    "search": ("history",),
+    "session": ("access", "tenants"),
+    "stale_views": ("bulk", "schedules"),
+    "steps": ("durable",),
+    "templates": ("templates",),
+    "true_states": ("queues", "workers"),
+    "work": ("jobs", "workers", "workflows"),
+}
 
 
 def folders_with_tests(root: Path) -> set[Path]:
@@ -29,12 +64,18 @@ def folders_of(subject: str, root: Path) -> list[Path]:
     )
 
 
+def browser_tests_of(subject: str) -> list[Path]:
+    names = [name for name, subjects in SUBJECTS_IN_BROWSER.items() if subject in subjects]
+    return [TESTS / BROWSER_TEST.format(name) for name in names]
+
+
 def main() -> None:
+    subject = " ".join(sys.argv[1:])
     try:
-        folders = folders_of(" ".join(sys.argv[1:]), TESTS)
+        folders = folders_of(subject, TESTS)
     except ValueError as error:
         sys.exit(textwrap.fill(str(error), 100))
-    print(*map(os.path.relpath, folders))
+    print(*map(os.path.relpath, [*folders, *browser_tests_of(subject)]))
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.lanes.guard import STARTS_PROCESS, USES_SOCKET, WAITS
+from tests.lanes.guard import STARTS_PROCESS, TICKS, USES_SOCKET, WAITS
 from tests.lanes.results import Results, read_results
 
 pytestmark = pytest.mark.real
@@ -18,6 +18,7 @@ import asyncio, multiprocessing, os, queue, socket, subprocess, sys, threading, 
 from contextlib import suppress
 from time import sleep
 import pytest
+from quorate.testing import local_node
 
 @pytest.fixture(scope="module")
 def shared_process():
@@ -51,6 +52,7 @@ OFFENDERS = {
     "queue": ("def", "():\n with suppress(queue.Empty): queue.Queue().get(timeout=0.01)", WAITS),
     "real_loop": ("def", "(): asyncio.run(asyncio.sleep(0.01))", WAITS),
     "real_timeout": ("def", "(): asyncio.run(time_out())", WAITS),
+    "ticks": ("async def", "():\n async with local_node(): await asyncio.sleep(3600)", TICKS),
 }
 ALLOWED = """
 @pytest.mark.real
@@ -67,6 +69,8 @@ def test_thread_that_never_waits():
     in_thread(print)
 
 async def test_virtual_sleep():
+    async with local_node():
+        await asyncio.sleep(100)
     await asyncio.sleep(86_400)
 """
 

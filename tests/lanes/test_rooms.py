@@ -6,7 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.lanes.rooms import TESTS, folders_of
+from tests.lanes.rooms import (
+    BROWSER_TEST,
+    SUBJECTS_IN_BROWSER,
+    TESTS,
+    folders_of,
+    folders_with_tests,
+)
 
 FILES = (
     "machine/locks/test_waiters.py",
@@ -57,6 +63,20 @@ def test_make_passes_those_folders_to_pytest() -> None:
     selected = re.findall(r"tests/\S+", make_room("ROOM=locks").stdout)
     assert {"tests/machine/locks", "tests/quorate/locks", "tests/services/locks"} <= {*selected}
     assert {Path(each).name for each in selected} == {"locks"}
+
+
+@pytest.mark.real
+def test_make_includes_the_real_and_the_browser_tests_of_the_subject() -> None:
+    command = make_room("ROOM=templates").stdout
+    assert "tests/api/dashboard/test_templates_in_browser.py" in command
+    assert "not real" not in command
+
+
+def test_every_browser_test_belongs_to_a_subject_that_exists() -> None:
+    listed = {TESTS / BROWSER_TEST.format(name) for name in SUBJECTS_IN_BROWSER}
+    assert listed == set(TESTS.glob(BROWSER_TEST.format("*")))
+    named = {subject for subjects in SUBJECTS_IN_BROWSER.values() for subject in subjects}
+    assert named <= {folder.name for folder in folders_with_tests(TESTS)}
 
 
 @pytest.mark.real

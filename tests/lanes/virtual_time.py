@@ -61,7 +61,7 @@ from quorate.testing.simulation.worker import NoWatchdog
 from quorate.utils import minimal_thread_pool
 from quorate.worker import Worker
 from tests.lanes.cheap_nodes import CheapHistory
-from tests.lanes.guard import STARTS_PROCESS, USES_SOCKET, WAITS, Guard
+from tests.lanes.guard import SKIP_TIME, STARTS_PROCESS, TICKS, USES_SOCKET, WAITS, Guard
 
 BOUND_PORTS_FROM = 50_000  # The in-memory network gives out lower ports itself.
 FREE_PORTS_FROM = 20_000
@@ -71,6 +71,7 @@ FREE_TURNS = 300
 TURN_S = 0.0002
 UNREAD_BYTES_MAX = 256 << 20
 BLOCKED_S = 5.0
+TICKING_S_MAX = 120  # Each virtual hour of a node with real Raft takes about ten CPU seconds.
 IDLE_CPU_S = 0.002  # A process that uses less in a second only waits.
 
 
@@ -276,7 +277,7 @@ class VirtualTime:
 
 
 @contextmanager
-def virtual_time(guard: Guard) -> Iterator[None]:
+def virtual_time(guard: Guard, *, limits_ticking: bool) -> Iterator[None]:
     """Gives the next `asyncio.Runner`, which is that of pytest-asyncio, a loop in virtual time."""
     # A direct call of a plain task blocks on this thread, which all tests of the process share.
     calls_from_sync_functions._background_loop()
@@ -295,6 +296,8 @@ def virtual_time(guard: Guard) -> Iterator[None]:
         patch_attribute(stack, time_and_fault_control, "leave_virtual_time", world.leave_simulation)
         _bind_in_memory(stack, world.loop)
         _limit_unread_data(stack, guard)
+        if limits_ticking:
+            _limit_ticking(stack, guard)
         patch_attribute(stack, Node, "open_history", CheapHistory.open)
         patch_attribute(stack, raft_node, "RealHost", _fast_host)
         patch_attribute(stack, Vitals, "watch", lambda self: None)
@@ -332,6 +335,20 @@ def _limit_unread_data(stack: ExitStack, guard: Guard) -> None:
         receive(line, data)
 
     patch_attribute(stack, Line, "_receive", receive_limited)
+
+
+def _limit_ticking(stack: ExitStack, guard: Guard) -> None:
+    """Counts the virtual seconds in which a node with real Raft has been running."""
+    seconds: set[int] = set()
+    fire = raft_node.Ticker._fire
+
+    def fire_counted(ticker: raft_node.Ticker) -> None:
+        seconds.add(int(ticker._due_at))
+        if len(seconds) > TICKING_S_MAX:
+            guard.record(TICKS, f"more than {TICKING_S_MAX} virtual seconds", SKIP_TIME)
+        fire(ticker)
+
+    patch_attribute(stack, raft_node.Ticker, "_fire", fire_counted)
 
 
 def _bind_in_memory(stack: ExitStack, loop: SimulatedLoop) -> None:

@@ -15,6 +15,7 @@ from quorate.testing import local_node
 pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
+@pytest.mark.in_ci
 async def test_an_alert_is_made_and_fires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.1)
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.1)

@@ -31,6 +31,7 @@ async def shop(url: str, *, is_broken: bool = False) -> AsyncIterator[Scheduler]
         await app.close()
 
 
+@pytest.mark.in_ci
 async def test_a_canary_is_shown_and_rolled_back_with_a_pin() -> None:
     async with (
         local_node() as url,

@@ -6,7 +6,7 @@ from browser import IN_SHARED_BROWSER, browsing
 from quorate import Scheduler, Worker
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
 async def test_an_operator_sees_and_raises_a_budget() -> None:

@@ -13,7 +13,7 @@ from dashboard_desk import Desk
 
 from quorate import Context, NonRetryable, Worker
 
-pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 Edit = Callable[[dict[str, Any]], object]
 OVERWRITE = "Apply the edit to these jobs too"

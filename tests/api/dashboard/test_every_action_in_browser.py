@@ -217,6 +217,7 @@ def prompt_notifications(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(question_notifier, "CHECK_INTERVAL_S", 0.2)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("mishap", ["double click", "lost response", "new leader", "slow network"])
 async def test_every_action_takes_effect_once(tmp_path: Path, mishap: Mishap) -> None:
     routes = [*CASES]
@@ -225,14 +226,17 @@ async def test_every_action_takes_effect_once(tmp_path: Path, mishap: Mishap) ->
     await sweep(tmp_path, mishap, routes, [MIXED])
 
 
+@pytest.mark.in_ci
 async def test_no_action_overwrites_the_work_of_a_second_operator(tmp_path: Path) -> None:
     await sweep(tmp_path, "second operator", RIVALS, [MIXED])
 
 
+@pytest.mark.in_ci
 async def test_a_viewer_is_offered_no_action(tmp_path: Path) -> None:
     routes = [route for route in CASES if route != "answerByLink"]  # A link needs no key.
     await sweep(tmp_path, "viewer", routes, [MIXED])
 
 
+@pytest.mark.in_ci
 async def test_every_form_sends_exactly_what_was_typed(tmp_path: Path) -> None:
     await sweep(tmp_path, "none", [route for route in CASES if route in WITH_FORM], [MIXED, None])

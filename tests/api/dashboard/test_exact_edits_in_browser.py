@@ -10,7 +10,7 @@ from dashboard_shop import ask
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 LARGE = 1234567890123456789
 

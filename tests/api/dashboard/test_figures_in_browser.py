@@ -13,9 +13,10 @@ from dashboard_desk import Desk
 
 from quorate import Context, RetryLater, Worker
 
-pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
+@pytest.mark.in_ci
 async def test_sleeping_functions_use_no_slots_and_are_no_backlog(desk: Desk) -> None:
     page = desk.at.page
     app = desk.application()
@@ -43,6 +44,7 @@ async def test_sleeping_functions_use_no_slots_and_are_no_backlog(desk: Desk) ->
     await app.close()
 
 
+@pytest.mark.in_ci
 async def test_the_columns_of_the_report_say_what_they_count(desk: Desk) -> None:
     async def with_a_row(route: Any) -> None:
         row = {"name": "send", "completed": 105, "failed": 12, "cancelled": 0, "skipped": 0}

@@ -11,7 +11,7 @@ from quorate import Worker
 if TYPE_CHECKING:
     from dashboard_desk import Desk
 
-pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
 async def refused_at(desk: Desk, field: str, text: str) -> None:

@@ -25,6 +25,7 @@ LOSE_NEXT_SUBMISSIONS_RESPONSE = """() => {
 }"""
 
 
+@pytest.mark.in_ci
 @pytest.mark.counts_work
 async def test_a_job_is_submitted_once_although_the_first_response_is_lost() -> None:
     async with local_node() as url, Client(url) as client, browsing(url) as at:
@@ -48,6 +49,7 @@ async def test_a_job_is_submitted_once_although_the_first_response_is_lost() -> 
         assert (job.payload, job.priority) == ({"photo": LARGE}, 9)
 
 
+@pytest.mark.in_ci
 async def test_a_schedule_is_created_with_a_preview_and_edited_by_an_operator() -> None:
     payload = {"day": {"$param": "day"}, "shop": {"$param": "shop"}}
     workflow = {"name": "etl", "steps": [{"id": "load", "name": "t", "payload": payload}]}

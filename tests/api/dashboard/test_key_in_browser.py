@@ -11,6 +11,7 @@ from quorate.testing import local_node
 pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
+@pytest.mark.in_ci
 async def test_the_page_asks_for_a_key_at_first_and_after_revocation() -> None:
     async with local_node() as url, Client(url) as anybody, browsing(url) as at:
         await anybody.upgrade()

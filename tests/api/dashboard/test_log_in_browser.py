@@ -63,6 +63,7 @@ async def test_the_headline_of_a_failure_has_its_cause() -> None:
         await app.close()
 
 
+@pytest.mark.in_ci
 @pytest.mark.counts_work
 @pytest.mark.usefixtures("forked")
 async def test_a_live_log_continues_after_the_leader_is_killed(tmp_path: Path) -> None:

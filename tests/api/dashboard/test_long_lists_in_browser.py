@@ -16,7 +16,7 @@ from quorate.application.manifest import manifest_of
 if TYPE_CHECKING:
     from dashboard_desk import Desk
 
-pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 ROWS = 520
 YEARLY = {"schedule": "0 0 1 1 *"}

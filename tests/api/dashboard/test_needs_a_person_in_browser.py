@@ -12,7 +12,7 @@ from dashboard_desk import Desk
 
 from quorate import Client
 
-pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
 async def report(desk: Desk, worker_id: str, verb: str, **fields: Any) -> str:

@@ -24,6 +24,7 @@ async def get(client: Client, path: str) -> Any:
     return msgspec.json.decode((await client.transport.request("GET", path)).body)
 
 
+@pytest.mark.in_ci
 @pytest.mark.counts_work
 async def test_the_cause_of_many_failures_is_found_fixed_and_replayed() -> None:
     async with shop_node() as url, open_shop(url) as client, browsing(url) as at:
@@ -193,6 +194,7 @@ async def look_around(at: Browsing) -> None:
             await at.settles()
 
 
+@pytest.mark.in_ci
 async def test_injected_markup_is_shown_as_text() -> None:
     async with local_node(worker_ttl_seconds=600) as url, Client([url]) as client:
         await client.upgrade()
@@ -221,6 +223,7 @@ async def waiting(at: Browsing, count: int) -> None:
     await at.page.get_by_role("link", name=re.compile(rf"^Waiting {count}\b")).wait_for()
 
 
+@pytest.mark.in_ci
 @pytest.mark.counts_work
 @pytest.mark.usefixtures("forked")
 async def test_a_page_outlives_the_leader(tmp_path: Path) -> None:

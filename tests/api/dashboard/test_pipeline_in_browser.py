@@ -37,6 +37,7 @@ async def finish_runs(at: Browsing, client: Client) -> list[str]:
     return ended
 
 
+@pytest.mark.in_ci
 @pytest.mark.counts_work
 async def test_a_pipeline_is_backfilled_repaired_and_rerun(tmp_path: Path) -> None:
     """The range includes the night in which the clocks go forward, so 02:00 does not exist."""
@@ -168,6 +169,7 @@ async def click_without_leader(cluster: LocalCluster, at: Browsing, name: str) -
     await at.closes_dialog()
 
 
+@pytest.mark.in_ci
 @pytest.mark.counts_work
 @pytest.mark.nightly
 @pytest.mark.timeout(900)

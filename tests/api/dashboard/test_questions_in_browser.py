@@ -23,6 +23,7 @@ class Refund(Struct):
     why: str | None = None
 
 
+@pytest.mark.in_ci
 async def test_people_answer_in_the_page_and_by_a_link(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(asking, "CHECK_INTERVAL_S", 0.05)
     hook = Hook()

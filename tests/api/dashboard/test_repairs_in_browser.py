@@ -13,7 +13,7 @@ from quorate import Client, Context, NonRetryable, Scheduler, Worker, current
 from quorate.errors import Conflict
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
 @asynccontextmanager

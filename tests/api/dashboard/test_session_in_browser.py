@@ -10,7 +10,7 @@ from chaos.live.processes import LocalCluster
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
 async def enter_key(at: Browsing, key: str) -> None:

@@ -7,7 +7,7 @@ import pytest
 from browser import IN_SHARED_BROWSER, expect
 from dashboard_desk import Desk
 
-pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
 async def status_of(desk: Desk, job_id: str) -> str:

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARE
 PLAN = {"text": "<img src=x onerror=alert(1)>"}
 
 
+@pytest.mark.in_ci
 @pytest.mark.counts_work
 async def test_steps_appear_as_they_end_and_can_be_rerun() -> None:
     done: list[str] = []
@@ -114,6 +115,7 @@ async def test_steps_and_waits_form_a_waterfall() -> None:
         await app.close()
 
 
+@pytest.mark.in_ci
 async def test_the_waterfall_omits_the_jobs_delay_and_keeps_a_cancelled_wait() -> None:
     errors = [OSError("the bank is closed")]
 

@@ -28,6 +28,7 @@ WANTED = {
 }  # fmt: skip
 
 
+@pytest.mark.in_ci
 async def test_a_template_is_filled_in_and_rolled_back() -> None:
     payload = {name: {"$param": name} for name in PARAMETERS}
     async with local_node() as url, Client(url) as client, browsing(url) as at:

@@ -17,7 +17,7 @@ from quorate import Client, Context, NonRetryable, Scheduler, Worker
 from quorate.application.manifest import manifest_of
 from quorate.wire.applications import DeployRequest
 
-pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
+pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 PHONE = {"width": 390, "height": 800}
 SCREENS = "now jobs failures questions schedules workflows templates queues report alerts cluster"
@@ -58,6 +58,7 @@ async def test_functions_that_wait_for_answers_hold_no_slots(desk: Desk) -> None
         await expect(page.locator("tr", has_text=desk.name)).to_contain_text("0 / 2")
 
 
+@pytest.mark.in_ci
 async def test_a_tenant_sees_the_limit_and_the_pause_for_all_tenants(desk: Desk) -> None:
     tenant = await desk.client.access.create("ann", "operator", tenant=desk.name)
     async with Client(desk.at.url, key=tenant.key) as client:

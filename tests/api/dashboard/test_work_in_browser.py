@@ -11,6 +11,7 @@ from quorate.testing import local_node
 pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 
+@pytest.mark.in_ci
 async def test_a_workers_page_shows_its_running_jobs() -> None:
     async with (
         local_node() as url,
@@ -49,6 +50,7 @@ async def test_a_job_that_waits_is_changed_and_runs_at_once() -> None:
         await at.sees('"/photos/1.jpg@80"')
 
 
+@pytest.mark.in_ci
 @pytest.mark.counts_work
 async def test_all_matching_jobs_are_counted_purged_and_restored() -> None:
     async with (
@@ -121,6 +123,7 @@ async def test_no_edge_of_a_graph_runs_behind_a_step() -> None:
         assert await at.page.evaluate(HIDDEN) == 0
 
 
+@pytest.mark.in_ci
 async def test_a_step_shows_its_condition_on_another_steps_result() -> None:
     when = {"pointer": "/total", "op": ">", "value": 100}
     steps = [

@@ -28,7 +28,7 @@ BLOCKING = [
     "sqlite",
     pytest.param("postgresql+psycopg", marks=pytest.mark.real),
     pytest.param("postgresql+psycopg2", marks=pytest.mark.real),
-    pytest.param("mysql+pymysql", marks=[*pytest.mark.real, pytest.mark.needs_program("mariadb")]),
+    pytest.param("mysql+pymysql", marks=[pytest.mark.real, pytest.mark.needs_program("mariadb")]),
 ]
 ASYNC = [
     pytest.param("sqlite+aiosqlite", marks=pytest.mark.real),
