@@ -13,9 +13,6 @@ import signal
 import sys
 from collections.abc import Mapping, Sequence
 
-from quorate.system import lazy_ca_loading  # noqa: F401
-
-# isort: split
 lazy import uvloop
 
 from cluster.actors.settings_reloader import SettingsReloader

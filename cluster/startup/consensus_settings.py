@@ -5,6 +5,7 @@ import platform
 import sys
 from collections.abc import Callable, Mapping
 from functools import cache
+from importlib.metadata import PackageNotFoundError, version
 from typing import Any
 
 from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
@@ -16,7 +17,6 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
 from cluster.settings import Settings
 from cluster.vitals.budgets import UNLIMITED, Budgets, volume_bytes
 from cluster.vitals.memory import MACHINE, MemoryLimit
-from quorate.system.installed_package_version import package_version
 
 LOG_MEMORY_DIVISOR = (
     8  # The log since the last snapshot stays in memory, and may use 1/8 of the limit.
@@ -30,7 +30,10 @@ REPLAY_S = 2.0  # A longer replay of the log is worth an interim snapshot.
 @cache
 def release() -> str:
     """Return the installed version, or `dev` in a checkout that is not installed."""
-    return package_version("quorate-scheduler", "dev")
+    try:
+        return version("quorate-scheduler")
+    except PackageNotFoundError:
+        return "dev"
 
 
 def merge_protocol() -> str:

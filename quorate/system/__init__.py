@@ -2,7 +2,7 @@
 
     outgoing      HTTP requests and mail to addresses that users supply
     file_stores   S3, SFTP and the other stores of fsspec
-    the rest      forks, descriptors, disk syncs, temporary folders and CA certificates
+    the rest      forks, descriptors, disk syncs and temporary folders
 
 These modules are not public API. Programs import the HTTP client from `quorate.wire.outgoing`.
 

@@ -63,7 +63,9 @@ def test_a_node_finds_its_version_under_the_name_of_the_distribution(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["name"]
-    (tmp_path / "quorate-0.1.1.dist-info").mkdir()
-    (tmp_path / f"{name.replace('-', '_')}-9.8.7.dist-info").mkdir()
+    for package, version in (("quorate", "0.1.1"), (name, "9.8.7")):
+        folder = tmp_path / f"{package.replace('-', '_')}-{version}.dist-info"
+        folder.mkdir()
+        (folder / "METADATA").write_text(f"Name: {package}\nVersion: {version}\n")
     monkeypatch.syspath_prepend(tmp_path)
     assert release.__wrapped__() == "9.8.7"

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.real
 LAZY = ("croniter", "cryptography", "dateutil", "holidays", "smtplib", "watchfiles")
 LAZY_IN_NODES = {
     *(*LAZY, "fsspec", "http.server", "joserfc", "prometheus_client"),
-    *("importlib.metadata", "statistics", "tarfile", "tomllib", "zipfile", "zoneinfo"),
+    *("statistics", "tarfile", "tomllib", "zoneinfo"),
     *("cluster.insight.forecast", "cluster.api.http.route_table", "cluster.backup.tar_format"),
     *("cluster.cells", "quorate.system.outgoing.mail"),
 }
@@ -24,6 +24,7 @@ LAZY_IN_WORKERS = {
         *LAZY,
         "cluster",
         "difflib",
+        "importlib.metadata",
         "prometheus_client",
         "sqlite3",
         "tarfile",
@@ -34,7 +35,6 @@ LAZY_IN_WORKERS = {
     ),
     *(f"quorate.clients.resources.{name}" for name in ("access", "alerts", "debug", "templates")),
 }
-CERTIFICATES = "certificates of the system"
 # Each abstract base class caches the types it was checked against, and aiohttp has 60 error
 # classes.
 ASKED = "what is no response"
@@ -45,8 +45,7 @@ from _abc import _get_dump
 from pathlib import Path
 
 def tell():
-    late = sys.modules.get("quorate.system.lazy_ca_loading")
-    read = [] if late and late._unloaded_contexts else [{certificates!r}]
+    read = []
     errors = getattr(sys.modules.get("aiohttp.web"), "HTTPException", object)
     if errors is not object and len(_get_dump(errors)[2]) > {most}:
         read.append({asked!r})
@@ -60,9 +59,7 @@ runpy.run_module({module!r}, run_name="__main__")
 def program(folder: Path, module: str) -> tuple[Path, Path]:
     """Writes a script that runs `module` and lists its imports at exit. Returns both paths."""
     script, told = folder / f"run_{module}.py", folder / f"{module}.txt"
-    text = PROGRAM.format(
-        certificates=CERTIFICATES, asked=ASKED, most=ASKED_MAX, told=str(told), module=module
-    )
+    text = PROGRAM.format(asked=ASKED, most=ASKED_MAX, told=str(told), module=module)
     script.write_text(text, encoding="utf-8")
     return script, told
 
@@ -79,8 +76,8 @@ async def test_a_cluster_at_rest_loads_nothing_that_it_does_not_use(tmp_path: Pa
     )
     assert {"cluster.node", "aiohttp"} <= in_node
     assert {"quorate.worker", "aiohttp"} <= in_worker
-    assert in_node & {*LAZY_IN_NODES, CERTIFICATES, ASKED} == set()
-    assert in_worker & {*LAZY_IN_WORKERS, "quorate.system.lazy_ca_loading"} == set()
+    assert in_node & {*LAZY_IN_NODES, ASKED} == set()
+    assert in_worker & LAZY_IN_WORKERS == set()
 
 
 def loaded_by(program: str, *flags: str) -> set[str]:

@@ -63,7 +63,7 @@ class CommandError(Exception):
 
 
 def trust_new_authority(folder: Path) -> Pair:
-    """Create a CA and make this process trust it. Call this once, before the first client."""
+    """Create a CA and make the child processes trust it."""
     authority = make_authority(2 * VALID)
     (folder / "ca.crt").write_bytes(authority.certificate_pem())
     os.environ["SSL_CERT_FILE"] = str(folder / "ca.crt")
@@ -197,6 +197,7 @@ class World:
         self.folder = folder
         self.network = Network(round_trip_s / 2, self._region_of_pid)
         self._admin_key = ""
+        self._ca_file = os.environ["SSL_CERT_FILE"]
         keys = f"{secrets.token_hex(32)}\n{TENANT}={secrets.token_hex(32)}\n"
         self.key_file = _write(folder / "encryption.key", keys.encode())
         self.region: dict[Child, str] = {}
@@ -231,7 +232,7 @@ class World:
         pair = issue(authority, [place.advertise], [], VALID)
         cert = _write(self.folder / f"n{number + 1}.crt", pair.certificate_pem())
         key = _write(self.folder / f"n{number + 1}.key", pair.key_pem())
-        flags = ["--raft-tls-ca", os.environ["SSL_CERT_FILE"]]
+        flags = ["--raft-tls-ca", self._ca_file]
         for port in ("raft", "http"):
             flags += [f"--{port}-tls-cert", cert, f"--{port}-tls-key", key]
         return flags
@@ -257,7 +258,9 @@ class World:
             await self.network.listen(place.advertise, place.raft, self.region[node])
             await self.network.listen(place.advertise_http, place.http, self.region[node])
             await node.start()
-        async with Client(self.nodes[0].url, retry_seconds=PATIENCE_S) as first:
+        async with Client(
+            self.nodes[0].url, tls_ca=self._ca_file, retry_seconds=PATIENCE_S
+        ) as first:
             self._admin_key = (await first.access.init()).key
         self.admin = await self._client(self._admin_key)
         await self.admin.access.encrypt(TENANT)
@@ -274,8 +277,11 @@ class World:
             await self._hire(region)
 
     async def _client(self, key: str) -> Client:
-        client = Client(self.urls, key=key, retry_seconds=PATIENCE_S)
+        client = Client(self.urls, key=key, tls_ca=self._ca_file, retry_seconds=PATIENCE_S)
         return await self._stack.enter_async_context(client)
+
+    def _client_of(self, node: NodeChild) -> Client:
+        return Client(node.url, key=self._admin_key, tls_ca=self._ca_file, retry_seconds=0)
 
     async def _hire(self, region: str) -> None:
         argv = [*WORKER, "chaos.live.programs.region_tasks:app", "--name", region, "--slots", "64"]
@@ -352,7 +358,7 @@ class World:
         return await self.admin.cluster(consistency="leader")
 
     async def status_of(self, node: NodeChild) -> dict[str, Any]:
-        async with Client(node.url, key=self._admin_key, retry_seconds=0) as client:
+        async with self._client_of(node) as client:
             return await client.cluster()
 
     async def leader(self) -> NodeChild:
@@ -371,7 +377,7 @@ class World:
         """Wait until every node is a member that has caught up, and has the whole job history."""
 
         async def has_history(node: NodeChild) -> bool:
-            async with Client(node.url, key=self._admin_key, retry_seconds=0) as client:
+            async with self._client_of(node) as client:
                 return not (await client.transport.json("GET", "/v1/cluster/history"))["lacks"]
 
         async def is_whole() -> bool:

@@ -8,6 +8,8 @@ The functions are pure and take the time as an argument. The leader commits thei
 log, so the nodes' versions of tzdata and croniter never have to agree.
 """
 
+from importlib.metadata import version
+
 from cluster.policy.timing.candidate_fire_time_type import TimingNote
 from cluster.policy.timing.occurrence_iterator import (
     Occurrence,
@@ -24,4 +26,9 @@ from cluster.policy.timing.schedule_time_windows import OFF_PEAK
 from cluster.policy.timing.skip_or_move_on_holidays import Calendars
 from cluster.policy.timing.trigger_times import next_every_ms
 from quorate.wire.parsing.cron.errors import TimingError
-from quorate.wire.parsing.cron.zones import TIMING_VERSIONS, format_zoned_time
+from quorate.wire.parsing.cron.fields import RULES_VERSION
+from quorate.wire.parsing.cron.zones import format_zoned_time
+
+TIMING_VERSIONS = (
+    f"tzdata {version('tzdata')}, croniter {version('croniter')}, cron-rules {RULES_VERSION}"
+)

@@ -9,6 +9,7 @@ import gc
 import os
 import platform
 import sys
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,6 @@ from cluster.services.base.times import time_field
 from cluster.services.nodes.health import node_warnings, readiness_checks
 from cluster.settings import Settings
 from cluster.vitals.event_loop_watchdog import task_stacks, thread_stacks
-from quorate.system.installed_package_version import package_version
 from quorate.wire.health import DebugAnswer, DebugFile
 
 FILES_MAX = 500
@@ -79,7 +79,7 @@ def _versions(node: NodeParts) -> dict[str, str]:
         "releases": node.clocks.releases,
     }
     for package in PACKAGES:
-        found[package] = package_version(package, "not installed")
+        found[package] = version(package)
     return found
 
 

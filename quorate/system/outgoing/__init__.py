@@ -10,7 +10,6 @@ may succeed; after `NotAllowed` it cannot.
 
 import logging
 import socket
-import sys
 from collections.abc import Mapping
 from contextvars import ContextVar
 from ipaddress import ip_address
@@ -148,10 +147,6 @@ class Outgoing:
         self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
         """Applies the proxy and address rules to the request and each redirect, as middleware."""
-        if request.url.scheme == "https" and (
-            lazy := sys.modules.get("quorate.system.lazy_ca_loading")
-        ):
-            await lazy.read_certificates()
         proxy = self._proxies.of(request.url)
         if proxy is not None:
             address = parse_ip_literal(request.url.host or "")  # The proxy resolves host names.

@@ -15,10 +15,8 @@ lazy from importlib.resources.abc import Traversable
 
 from msgspec import Struct
 
-from quorate.system.installed_package_version import package_version
 from quorate.wire.parsing.cron.days import DAY_MAX, DAY_S, EPOCH_DAY
 from quorate.wire.parsing.cron.errors import TimingError
-from quorate.wire.parsing.cron.fields import RULES_VERSION
 
 SHORT_CHARACTERS_MAX = 5  # of an abbreviation, or of an offset such as +0530
 EXAMPLES = "Europe/Berlin or America/New_York"
@@ -50,10 +48,6 @@ ABBREVIATIONS = {
     "nzdt": "Pacific/Auckland",
 }
 
-TIMING_VERSIONS = (
-    f"tzdata {package_version('tzdata')}, croniter {package_version('croniter')}, "
-    f"cron-rules {RULES_VERSION}"
-)
 END_S = DAY_MAX * DAY_S
 WEEK_S = 7 * DAY_S
 NAME_CHARACTERS_MAX = 64
