@@ -13,6 +13,9 @@ import signal
 import sys
 from collections.abc import Mapping, Sequence
 
+if __name__ == "__main__":
+    gc.disable()  # Imports create almost no garbage, but would cause a hundred collections.
+
 lazy import uvloop
 
 from cluster.actors.settings_reloader import SettingsReloader
@@ -138,4 +141,6 @@ async def _start(node: Node, stop: asyncio.Event) -> bool:
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     sys.exit(main())
