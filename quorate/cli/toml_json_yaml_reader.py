@@ -12,6 +12,7 @@ lazy import tomllib
 lazy import msgspec
 
 from ..wire.parsing.text_encodings import read_text
+from ..wire.parsing.yaml_reader import read_yaml
 from .options import UsageError
 
 _JSON = re.compile(r"\s*(?:\{|\[\s*[{\]])")  # A TOML table also begins with a bracket.
@@ -28,9 +29,8 @@ def read_document(path: str, *, has_yaml: bool = False) -> Any:
     try:
         text = read_text(Path(path))
         if suffix in YAML:
-            from .yaml_reader import read_yaml
-
-            return read_yaml(text)
+            documents = read_yaml(text)
+            return documents[0] if len(documents) == 1 else documents
         if suffix == ".json" or (suffix != ".toml" and _JSON.match(text)):
             return _json(text)
         return tomllib.loads(text)

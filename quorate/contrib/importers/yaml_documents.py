@@ -5,14 +5,10 @@ import json.decoder
 import json.scanner
 import re
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
-NEEDS = (
-    "reading YAML needs an extra package: pip install 'quorate-scheduler[yaml]', or use JSON "
-    "(kubectl get ... -o json)"
-)
-_YAML_TAG = "tag:yaml.org,2002:"
+from ...wire.parsing.yaml_reader import InvalidYaml, Located, read_yaml
 
 
 class Document(NamedTuple):
@@ -25,15 +21,9 @@ class Document(NamedTuple):
     value: Any
 
 
-class _Located(dict[Any, Any]):
-    """An object that knows the line where it starts."""
-
-    line = 0
-
-
 def line_of(value: Any) -> int:
     """Returns the line of an object that this module has read, or 0."""
-    return value.line if isinstance(value, _Located) else 0
+    return value.line if isinstance(value, Located) else 0
 
 
 def is_json(text: str) -> bool:
@@ -51,7 +41,7 @@ def json_documents(
     def parse_object(source: tuple[str, int], *arguments: Any) -> tuple[Any, int]:
         value, end = json.decoder.JSONObject(source, *arguments)  # type: ignore[attr-defined]
         if isinstance(value, dict) and line_breaks:
-            value = _Located(value)
+            value = Located(value)
             value.line = bisect_left(line_breaks, source[1]) + 1
         return value, end
 
@@ -69,37 +59,8 @@ def json_documents(
 def yaml_documents(text: str) -> list[Document]:
     """Returns the documents of a YAML stream, read as kubectl reads them. Raises ValueError."""
     try:
-        import yaml
-    except ImportError:
-        raise ValueError(NEEDS) from None
-    try:
-        values = [*yaml.load_all(text.rstrip("\x1a"), _loader(yaml))]
-    except yaml.YAMLError as error:
-        problem = " ".join(str(error).split()).replace('in "<unicode string>", ', "")
+        values = read_yaml(text.rstrip("\x1a"), as_kubectl=True)
+    except InvalidYaml as error:
         advice = ": render the template first (`helm template`)" if "{{" in text else ""
-        raise ValueError(f"{problem}{advice}") from None
+        raise ValueError(f"{error}{advice}") from None
     return [Document(line_of(value), value) for value in values]
-
-
-def _loader(yaml: Any) -> Any:
-    """Returns a safe YAML loader. For Kubernetes, `=`, `2027-01-01` and `12:30` are strings, while
-    PyYAML reads them as a special value, a date and a number in base 60."""
-    loader: Any = type("Loader", (getattr(yaml, "CSafeLoader", yaml.SafeLoader),), {})
-
-    def mapping(self: Any, node: Any) -> Iterator[_Located]:
-        value = _Located()
-        value.line = node.start_mark.line + 1
-        yield value
-        value.update(self.construct_mapping(node))
-
-    def number(self: Any, node: Any) -> Any:
-        if ":" in node.value:
-            return node.value
-        return yaml.SafeLoader.yaml_constructors[node.tag](self, node)
-
-    loader.add_constructor(f"{_YAML_TAG}map", mapping)
-    for tag in ("int", "float"):
-        loader.add_constructor(f"{_YAML_TAG}{tag}", number)
-    for tag in ("value", "timestamp", "merge"):
-        loader.add_constructor(f"{_YAML_TAG}{tag}", lambda self, node: node.value)
-    return loader

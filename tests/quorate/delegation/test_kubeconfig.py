@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 from aiohttp import web
 
 from quorate import QuorateError
@@ -182,6 +183,18 @@ async def test_several_files_are_merged_and_win_over_the_service_account(
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     monkeypatch.setattr(credentials, "ACCOUNT", folder)
     assert await who() == "of the first file"
+
+
+async def test_a_kubeconfig_in_yaml_is_read_and_never_quoted(site: Site) -> None:
+    site.configure({"token": "ann"})
+    path = site.folder / "config"
+    text = yaml.safe_dump(json.loads(path.read_text()))
+    path.write_text(text, encoding="utf-16", newline="\r\n")
+    assert await who() == "ann"
+    path.write_text(text.replace("token: ann", "token: !s3cret"))
+    with pytest.raises(QuorateError, match="is not valid YAML") as caught:
+        find_api_credentials()
+    assert "s3cret" not in str(caught.value)
 
 
 @pytest.mark.real

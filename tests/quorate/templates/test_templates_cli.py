@@ -14,7 +14,6 @@ from quorate.cli import main
 from quorate.cli.command_line import build_parser
 from quorate.cli.templates.commands import curl_line
 from quorate.cli.templates.file_sync import file_of
-from quorate.cli.yaml_reader import read_yaml
 from quorate.testing import local_node
 from quorate.wire.templates import TemplateView
 
@@ -182,15 +181,6 @@ async def test_the_curl_command_reads_the_key_file(
         "sh", "-c", line.replace("curl -sS", "printf '%s\\n'"), stdout=asyncio.subprocess.PIPE
     )
     assert f"Bearer {file.read_text()}" in (await shell.communicate())[0].decode()
-
-
-def test_yaml_has_no_surprising_conversions_or_duplicate_keys() -> None:
-    told = read_yaml("on: no\nday: 2026-12-24\nat: 12:30\nzip: 007\nn: 12\nf: -1.5\nx: ~")
-    assert told == {
-        "on": "no", "day": "2026-12-24", "at": "12:30", "zip": "007", "n": 12, "f": -1.5, "x": None,
-    }  # fmt: skip
-    with pytest.raises(ValueError, match="'a' appears twice"):
-        read_yaml("a: 1\na: 2")
 
 
 async def test_a_key_that_sees_no_payloads_exports_nothing(

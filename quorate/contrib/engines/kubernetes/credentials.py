@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from ....errors import QuorateError
 from ....wire.parsing.text_encodings import read_text
+from ....wire.parsing.yaml_reader import InvalidYaml, read_yaml
 from ..shared_http_client import tls_context
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -198,15 +199,10 @@ def _read(path: Path) -> Any:
     except ValueError:
         pass
     try:
-        import yaml
-    except ImportError:
-        raise QuorateError(
-            f"Reading {path} needs PyYAML: pip install 'quorate-scheduler[yaml]'"
-        ) from None
-    try:
-        return yaml.safe_load(text)
-    except yaml.YAMLError:  # Its message would quote a line, which may hold a key.
+        documents = read_yaml(text, as_kubectl=True)
+    except InvalidYaml:  # Its message could quote a part of a key.
         raise ValueError(f"{path} is not valid YAML.") from None
+    return documents[0] if documents else {}  # kubectl ignores further documents too.
 
 
 def _access_from_config(config: Mapping[str, Any]) -> Access:
