@@ -21,6 +21,7 @@ RELEASES = {
     "0.6.0": "1c82d4ab8",
     "0.7.0": "e31f9795e",
     "0.8.0": "d795e41f7",
+    "0.9.0": "41391f6c7",
 }
 LAST_RELEASE = [*RELEASES][-1]
 INSTALLER_ENVIRONMENT = dict(os.environ)  # read before a fixture hides the CA certificates
@@ -40,8 +41,8 @@ def unpack(commit: str, folder: Path, *paths: str) -> Path:
 
 
 def python_of_old_releases() -> str:
-    """Returns Python 3.11, because the workers of the oldest releases do not start on 3.15. Skips
-    the test if there is none."""
+    """Returns Python 3.11, for which the releases up to 0.8.0 were written. Skips the test if there
+    is none."""
     python = ROOT / "build/python3.11/bin/python"
     if not python.exists():
         pytest.skip("needs `.ci/install python3.11`")

@@ -1,6 +1,8 @@
 """Makes an archive of stored data with the real nodes and the real SDK of a release.
 
-    .ci/install python3.11 && python -m tests.stored_data.make level-18
+    python -m tests.stored_data.make level-19
+
+The releases up to 0.8.0 need `.ci/install python3.11` first.
 
 An archive has one folder for each way in which the nodes ended, `stopped` (SIGTERM) or `killed`
 (SIGKILL). Each of them holds:
@@ -42,6 +44,7 @@ ENCRYPTION_KEY = "ab" * 32
 RAFT_ADDRESSES = ("127.0.0.1:9701", "127.0.0.1:9702", "127.0.0.1:9703")
 # A busy machine must not cause an election or a lost worker.
 FLAGS = ("--election-min-ms", "3000", "--election-max-ms", "5000")
+PYTHON_3_15_FROM = 19  # the level of the first release that requires it
 LISTS = ("jobs", "dlq", "schedules", "workflows", "templates", "rules", "secrets")
 
 
@@ -66,6 +69,7 @@ ARCHIVES = {
     "level-16": Recipe(RELEASES["0.6.0"], 16),
     "level-17": Recipe(RELEASES["0.7.0"], 17),
     "level-18": Recipe(RELEASES["0.8.0"], 18),
+    "level-19": Recipe(RELEASES["0.9.0"], 19),
     "by-hand": Recipe(RELEASES["0.7.0"], 17, "by_hand", 1, ("killed",)),
     "unnamed": Recipe(RELEASES["0.7.0"], 17, "unnamed", 1, ("killed",), has_secrets=True),
 }
@@ -101,7 +105,7 @@ async def _write(recipe: Recipe, root: Path, ending: str) -> None:
     (folder / "backups").mkdir(parents=True)
     (root / "logs").mkdir(exist_ok=True)
     environment = {**os.environ, "PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": ""}
-    python = python_of_old_releases()
+    python = sys.executable if recipe.level >= PYTHON_3_15_FROM else python_of_old_releases()
 
     async def launch(argv: Sequence[str], log_path: Path, _: Mapping[str, str]) -> Process:
         with log_path.open("ab") as log:

@@ -92,7 +92,7 @@ async def assert_work_continues(cluster: Cluster, level: int = OLDEST_SERVED_LEV
     facts, client, ledger = cluster.facts, cluster.client, Ledger()
     app = Scheduler(cluster.urls, name="shop")
     flows = shop.declare(app, ledger, facts.level)
-    async with Worker(app, queues=["default", "letters"]):
+    async with Worker(app, queues=["default", "letters", "nights"]):
         for label, to in (("completed", "ann"), ("delayed", "ben")):
             assert (await app.tasks["mail"].submit(to, key=f"welcome-{to}")).id == facts.jobs[label]
         await client.jobs.retry(facts.jobs["dead"])
@@ -102,6 +102,10 @@ async def assert_work_continues(cluster: Cluster, level: int = OLDEST_SERVED_LEV
             ]
             await client.events.send("collected:lamp")
         await asyncio.sleep(PAUSE_S)
+        if facts.level >= shop.TYPED_VALUES_FROM:
+            waiting = await client.jobs.get(facts.jobs["outside its window"])
+            assert waiting.reason == "outside_window"
+            await client.queues.change("nights", windows=None)
         if facts.level >= shop.BUDGETS_FROM:
             job = await app.tasks["mail"].submit("jo", keys={"plan": "jo"}, costs={"plan": 1})
             await asyncio.sleep(1)
@@ -114,8 +118,9 @@ async def assert_work_continues(cluster: Cluster, level: int = OLDEST_SERVED_LEV
     unsuccessful["own retries"] = "failed"
     expected = {label: unsuccessful.get(label, "completed") for label in facts.jobs}
     assert await cluster.statuses() == expected
-    for workflow_id in facts.workflows.values():
-        assert (await client.workflows.get(workflow_id)).status == "completed"
+    for label, workflow_id in facts.workflows.items():
+        status = "failed" if label == "return" else "completed"
+        assert (await client.workflows.get(workflow_id)).status == status
     levels = {node.raft.state.level for node in cluster.nodes}
     assert levels == {level}
 
@@ -123,6 +128,7 @@ async def assert_work_continues(cluster: Cluster, level: int = OLDEST_SERVED_LEV
 def assert_ledger_is_correct(facts: Facts, ledger: Ledger) -> None:
     """Only the retried dead letter, the retry and the work that was cut off may run again, and they
     must keep their keys."""
+    texts = [text for text, _ in ledger.effects]
     repeated = ["bounce nobody", "flaky", "export"]
     new = ["mail ben", "mail cy", "report"]
     if facts.level >= shop.WORKFLOWS_FROM:
@@ -133,10 +139,14 @@ def assert_ledger_is_correct(facts: Facts, ledger: Ledger) -> None:
     if facts.level >= shop.RETAINED_LOCKS_FROM:
         repeated += ["order"]
         new += ["switch", "notify", "delete", "mail ida"]
-        texts = [text for text, _ in ledger.effects]
         assert texts.index("order") < texts.index("mail ida")
     if facts.level >= shop.BUDGETS_FROM:
         new += ["bounce kim"] * 2
-    assert Counter(text for text, _ in ledger.effects) == Counter(repeated + new)
+    if facts.level >= shop.TYPED_VALUES_FROM:
+        new += [f"{task} {shop.PRICE!r}" for task in ("bill", "quote", "cart", "audit", "post")]
+        new += ["mail lea", "mail leo", "mail max", "mail ned", "mail pia", "apologise for inspect"]
+        assert texts.index("switch") < texts.index("mail lea")
+        assert texts.index("delete") < texts.index("mail leo")
+    assert Counter(texts) == Counter(repeated + new)
     old_keys, new_keys = dict(facts.effects), dict(ledger.effects)
     assert [new_keys[text] for text in repeated] == [old_keys[text] for text in repeated]

@@ -1,6 +1,8 @@
 """Work of every kind that a release has. The feature level says which kinds those are."""
 
 from contextlib import AsyncExitStack
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
 from typing import Any
 
 from quorate import Context, NonRetryable, Scheduler, Worker
@@ -12,6 +14,11 @@ FUNCTIONS_FROM = 11
 NAMES_FROM = 14
 RETAINED_LOCKS_FROM = 18
 BUDGETS_FROM = 18
+# This level also brought locks in sleeps and calls, queue windows, `ctx.submit`, failure handlers
+# and progress timeouts.
+TYPED_VALUES_FROM = 19
+
+PRICE = {"amount": Decimal("19.90"), "due": date(2030, 1, 2)}
 
 
 def declare(app: Scheduler, ledger: Ledger, level: int) -> dict[str, Any]:
@@ -49,7 +56,15 @@ def declare(app: Scheduler, ledger: Ledger, level: int) -> dict[str, Any]:
         _declare_functions_with_locks(app, ledger)
     if level >= BUDGETS_FROM:
         app.limit("plan", budget="10/month")
-    return {"delivery": _declare_workflow(app, ledger)} if level >= WORKFLOWS_FROM else {}
+    flows = {}
+    if level >= WORKFLOWS_FROM:
+        flows["delivery"] = _declare_workflow(app, ledger)
+    if level >= TYPED_VALUES_FROM:
+        _declare_submitting_function(app)
+        _declare_typed_tasks(app, ledger)
+        flows["invoice"] = _declare_typed_workflow(app, ledger)
+        flows["return"] = _declare_failing_workflow(app, ledger)
+    return flows
 
 
 def _declare_workflow(app: Scheduler, ledger: Ledger) -> Any:
@@ -102,7 +117,8 @@ def _declare_functions(app: Scheduler, ledger: Ledger) -> None:
 
 
 def _declare_functions_with_locks(app: Scheduler, ledger: Ledger) -> None:
-    """Release 0.8.0 releases a function's locks in a sleep or a call, but not in a backoff."""
+    """A function retains its locks in a backoff. From level 19 on, it also retains them in a sleep
+    or a call."""
     backoff = {"strategy": "fixed", "base_seconds": PAUSE_S, "jitter": False}
 
     async def effect(text: str, ctx: Context) -> None:
@@ -135,18 +151,138 @@ def _declare_functions_with_locks(app: Scheduler, ledger: Ledger) -> None:
         await ctx.run("order", order)
 
 
-async def _suspend_functions_with_locks(app: Scheduler, ledger: Ledger) -> dict[str, str]:
+def _declare_submitting_function(app: Scheduler) -> None:
+    @app.task()
+    async def remind(ctx: Context) -> None:
+        await ctx.submit("reminder", app.tasks["mail"], "max", queue="letters")
+        await ctx.sleep("pause", PAUSE_S)
+
+
+def _declare_typed_tasks(app: Scheduler, ledger: Ledger) -> None:
+    """No annotation names the types of these values, so only the stored types can restore them."""
+
+    @app.task()
+    async def bill(price: Any) -> None:
+        ledger.add(f"bill {price!r}")
+
+    @app.task()
+    async def quote(ctx: Context) -> None:
+        async def look_up() -> Any:
+            ledger.add("look up")
+            return PRICE
+
+        price = await ctx.run("look up", look_up)
+        await ctx.sleep("think", PAUSE_S)
+        ledger.add(f"quote {price!r}")
+
+    @app.task()
+    async def cart(ctx: Context) -> None:
+        message = await ctx.receive("price", timeout=10 * PAUSE_S)
+        ledger.add(f"cart {message.payload!r}")
+
+    @app.task()
+    async def audit(ctx: Context) -> None:
+        await ctx.sleep("close the books", PAUSE_S)
+        event = await ctx.event("paid", timeout=10 * PAUSE_S)
+        ledger.add(f"audit {event.payload!r}")
+
+
+def _declare_typed_workflow(app: Scheduler, ledger: Ledger) -> Any:
+    flow = app.workflow("invoice")
+
+    @flow.task()
+    async def total() -> Any:
+        ledger.add("total")
+        return PRICE
+
+    @flow.task(after=[total], queue="letters")
+    async def post(total: Any) -> None:
+        ledger.add(f"post {total!r}")
+
+    return flow
+
+
+def _declare_failing_workflow(app: Scheduler, ledger: Ledger) -> Any:
+    from quorate import EndedJob  # The oldest releases lack it.
+
+    flow = app.workflow("return")
+
+    @flow.task(queue="letters", max_retries=0)
+    async def inspect() -> None:
+        raise ValueError("the parcel is empty")
+
+    @flow.on_failure
+    async def apologise(failures: dict[str, EndedJob]) -> None:
+        ledger.add(f"apologise for {', '.join(failures)}")
+
+    return flow
+
+
+async def _suspend_typed_functions(app: Scheduler, ledger: Ledger) -> dict[str, str]:
+    async with suspending(Worker(app, name="typed", queues=["default"])):
+        quote = await app.tasks["quote"].submit()
+        audit = await app.tasks["audit"].submit()
+        remind = await app.tasks["remind"].submit()
+        await ledger.wait_for("look up")
+    await app.client.events.send("paid", PRICE)
+    first_job = app.tasks["cart"].job(key="cart", queue="letters")
+    cart = await app.client.messages.submit_or_send(first_job, PRICE)
+    return {
+        "typed step": quote.id,
+        "typed event": audit.id,
+        "typed message": cart.id,
+        "submitter": remind.id,
+    }
+
+
+async def _submit_waiting_jobs(app: Scheduler) -> dict[str, str]:
+    opens = datetime.now(UTC) + timedelta(hours=12)
+    await app.client.queues.change("nights", windows=f"{opens:%H}:00-{opens:%H}:30")
+    mail = app.tasks["mail"]
+    jobs = {
+        "outside its window": await mail.submit("ned", queue="nights"),
+        "locked out by a sleep": await mail.submit("lea", locks=["database"]),
+        "locked out by a call": await mail.submit("leo", locks=["account"]),
+        "progress timeout": await mail.submit("pia", queue="letters", progress_timeout=60),
+        "typed argument": await app.tasks["bill"].submit(PRICE, delay=PAUSE_S),
+    }
+    return {label: job.id for label, job in jobs.items()}
+
+
+async def _suspend_functions_with_locks(
+    app: Scheduler, ledger: Ledger, level: int
+) -> dict[str, str]:
+    if level >= TYPED_VALUES_FROM:
+        waiting = [
+            ("sleeping with its lock", "migrate", "database", "copy"),
+            ("calling with its lock", "close", "account", "freeze"),
+        ]
+    else:
+        # The second function takes the lock that the first has released.
+        waiting = [
+            ("sleeping without its lock", "migrate", "account", "copy"),
+            ("calling without its lock", "close", "account", "freeze"),
+        ]
+    waiting.append(("retaining its lock", "restock", "shelf", "order"))
     jobs = {}
-    # The second function takes the lock that the first has released.
-    for label, task, lock, effect in (
-        ("sleeping without its lock", "migrate", "account", "copy"),
-        ("calling without its lock", "close", "account", "freeze"),
-        ("retaining its lock", "restock", "shelf", "order"),
-    ):
+    for label, task, lock, effect in waiting:
         async with suspending(Worker(app, name=task, queues=["default"])):
             jobs[label] = (await app.tasks[task].submit(locks=[lock])).id
             await ledger.wait_for(effect)
         await until_status(app.client, jobs[label], "pending")
+    return jobs
+
+
+async def _suspend_functions(app: Scheduler, ledger: Ledger, level: int) -> dict[str, str]:
+    jobs = {}
+    if level >= FUNCTIONS_FROM:
+        async with suspending(Worker(app, name="first")):
+            jobs["sleeping"] = (await app.tasks["subscribe"].submit("hal")).id
+            await ledger.wait_for("decline hal")
+    if level >= RETAINED_LOCKS_FROM:
+        jobs |= await _suspend_functions_with_locks(app, ledger, level)
+    if level >= TYPED_VALUES_FROM:
+        jobs |= await _suspend_typed_functions(app, ledger)
     return jobs
 
 
@@ -160,14 +296,7 @@ async def write(stack: AsyncExitStack, ledger: Ledger, level: int) -> dict[str, 
         jobs[label] = (await tasks[task].submit(*arguments, **options)).id
         await until_status(client, jobs[label], status)
 
-    if level >= FUNCTIONS_FROM:
-        async with suspending(Worker(app, name="first")):
-            jobs["sleeping"] = (await tasks["subscribe"].submit("hal")).id
-            await ledger.wait_for("decline hal")
-
-    if level >= RETAINED_LOCKS_FROM:
-        jobs |= await _suspend_functions_with_locks(app, ledger)
-
+    jobs |= await _suspend_functions(app, ledger, level)
     await stack.enter_async_context(Worker(app, name="old", slots=8, queues=["default"]))
     await submit("completed", "completed", "mail", "ann", key="welcome-ann", tags=["welcome"])
     await submit("dead", "failed", "bounce", "nobody")
@@ -208,4 +337,8 @@ async def write(stack: AsyncExitStack, ledger: Ledger, level: int) -> dict[str, 
     if level >= BUDGETS_FROM:
         await submit("charged", "completed", "mail", "jo", keys={"plan": "jo"}, costs={"plan": 10})
         await submit("own retries", "pending", "bounce", "kim", delay=PAUSE_S, max_retries=1)
+    if level >= TYPED_VALUES_FROM:
+        jobs |= await _submit_waiting_jobs(app)
+        workflows |= {name: (await flows[name].submit()).id for name in ("invoice", "return")}
+        await ledger.wait_for("total")
     return {"jobs": jobs, "workflows": workflows}
