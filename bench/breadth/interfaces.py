@@ -59,8 +59,7 @@ class Sdk:
 
         async def is_empty() -> bool:
             view = await self(self.client.queues.get(queue))
-            sleeping = getattr(view, "sleeping", 0)  # The last release counts them as retrying.
-            return not (view.scheduled or view.ready or view.retrying or view.running or sleeping)
+            return not any((view.scheduled, view.ready, view.retrying, view.running, view.sleeping))
 
         await self.until(is_empty)
 

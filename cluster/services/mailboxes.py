@@ -14,7 +14,6 @@ from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.base.command_results import Rejected, Result, Submitted
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.commands import ON_CONFLICT_REPLACE, JobGroup, SubmitJobs
 from cluster.machine.reducers.jobs.keys.unique_and_idempotency_keys import find_prior_result
@@ -35,7 +34,7 @@ from cluster.services.access.finished_jobs import queue_of_finished
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import require_queue_access
 from cluster.services.access.tenant_name_prefixes import with_tenant
-from cluster.services.base.errors import ProblemError, problem_from_rejection, require_level
+from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.base.job_ids import job_id_of
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.pagination import make_cursor, parse_cursor
@@ -138,7 +137,6 @@ def _command(
         raise ProblemError("payload_too_large", text, pointer="/payload")
     payload = EXPLICIT_NULL if payload == NO_PAYLOAD else escape_secret_refs(payload)
     if body.payload_types:
-        require_level(node.raft.state.level, LEVEL_19, "the types of a message need")
         require_valid_types(body.payload_types, "/payload_types")
     key = read_key(queues)
     return SendMessage(
@@ -205,8 +203,7 @@ async def _submit_or_send(
     """
     keys = keys_of(job)
     notes = with_parent(node, notes_of(job))
-    if node.raft.state.level >= LEVEL_19:
-        command = replace(command, senders_job=_senders_job(job, group, keys, notes))
+    command = replace(command, senders_job=_senders_job(job, group, keys, notes))
     for _ in range(TRIES):
         state = node.raft.state
         holder = recipient(state, group)

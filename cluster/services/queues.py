@@ -12,7 +12,6 @@ from msgspec import UNSET, Meta, UnsetType
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.commands import CancelJobs
 from cluster.machine.reducers import pagination as pages
 from cluster.machine.stored.limits.rows import Limit, LimitSubject
@@ -27,7 +26,7 @@ from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.queue_scope import require_queue_access
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.services.base.errors import ProblemError, require_level
+from cluster.services.base.errors import ProblemError
 from cluster.services.base.list_search import SearchText, searched
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.pagination import CURSOR_CHARACTERS_MAX, make_cursor, parse_cursor
@@ -171,7 +170,6 @@ def _windows_command(node: NodeParts, name: str, change: wire.QueueChange) -> Se
     """Returns the command that changes the queue's time windows, if any. Raises ProblemError."""
     if change.windows is UNSET and change.timezone is UNSET:
         return None
-    require_level(node.raft.state.level, LEVEL_19, "the time windows of a queue need")
     windows = None if change.windows is UNSET else windows_of(change.windows)
     if change.timezone is UNSET:
         return SetControl("queue", name, windows=windows)

@@ -55,19 +55,6 @@ def required_inputs(flow: Flow) -> dict[str, Task[Any]]:
     }
 
 
-def optional_inputs(flow: Flow, has_events: bool) -> Iterator[tuple[str, str]]:
-    """Yields the steps and parameters that take an input of the roots, but could do without it."""
-    names = {name for task in root_tasks(flow) for name in task.signature().names}
-    for place in _all_places(flow):
-        if place.task is None:
-            continue
-        if (binding := place.binding) is not None:
-            optional = names.intersection(binding.open).difference(binding.missing(place.task, {}))
-            yield from ((place.step.id, name) for name in sorted(optional))
-        elif has_events and place.task.signature().names == ("body",):
-            yield place.step.id, "body"
-
-
 def unfilled_parameters(flow: Flow, positional: int, names: list[str]) -> list[str]:
     """Returns those of the names that are required parameters, unless that many positional
     arguments fill them."""

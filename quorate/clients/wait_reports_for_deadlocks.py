@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 
-from ..errors import Conflict, Deadlock, QuorateError, TooManyWaiting, Unavailable, ValidationError
+from ..errors import Conflict, Deadlock, QuorateError, TooManyWaiting, Unavailable
 from ..wire.workers import WaitsRequest
 from . import payloads
 from .connection.sync_async_bridge import switch_to_loop
@@ -47,7 +47,6 @@ class _WaitReports:
         self._awaited = awaited
         self._loan = loan
         self._has_timeout = has_timeout
-        self._reports_loan = True
         self.scope = asyncio.timeout(None)
         self.refusal: Conflict | None = None
         self.task: asyncio.Task[None] | None = None
@@ -63,7 +62,7 @@ class _WaitReports:
             lock_owners=[*LOCK_OWNERS.get()],
             attempt=job.attempt,
             keeps_slot=job.keeps_slot,
-            has_lent_slot=is_lent and self._reports_loan and not is_over,
+            has_lent_slot=is_lent and not is_over,
             is_over=is_over,
         )
         path = path_of("jobs", job.job_id, "waits")
@@ -77,11 +76,6 @@ class _WaitReports:
                 await self._report()
             except Unavailable:
                 pass
-            except ValidationError:
-                if loan is None or not self._reports_loan:
-                    return
-                self._reports_loan = False  # A node of the last release lacks the field.
-                continue
             except QuorateError as error:
                 if not (isinstance(error, Conflict) and error.code in REFUSALS):
                     return  # The attempt has ended.

@@ -163,7 +163,6 @@ class ProcessFunction(Executor):
                 has_locks=context._has_locks,
                 has_past=context._is_replaying,
                 hides_logical_time=context._hides_logical_time,
-                keeps_types=context._keeps_types,
                 feeds_with_types=context._feeds_with_types,
                 payload_types=payload.types if isinstance(payload, PayloadWithTypes) else "",
                 progress_timeout_seconds=(

@@ -64,7 +64,7 @@ class Run(msgspec.Struct, array_like=True, tag="run"):
     has_locks: bool = False
     has_past: bool = False  # Earlier attempts have saved steps or waits.
     hides_logical_time: bool = False
-    keeps_types: bool = False
+    keeps_types: bool = True  # An external engine reports only JSON.
     feeds_with_types: bool = False
     payload_types: str = ""
     progress_timeout_seconds: float | None = None

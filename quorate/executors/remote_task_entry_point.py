@@ -82,6 +82,7 @@ class InProcessWorker:
             payload=(job.payload or "").encode(),
             checkpoint=(job.last_checkpoint or "").encode(),
             public_id=job.public_id,
+            keeps_types=False,
         )
 
     def _handle(self, message: Any) -> None:

@@ -73,7 +73,6 @@ class EagerRunner(Runner):
             threads.on_return = lambda: self._stop_timed_out(self._loop.time())
         super().__init__({task.name: executor_in_process(task, self.tools)}, self.reports, 1)
         self.store_large_output = _keep_in_memory
-        self.keeps_types = True
 
     def start_one(self, job: Assignment, variables: Variables) -> None:
         self.variables = variables

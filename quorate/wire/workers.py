@@ -267,7 +267,7 @@ class PollAnswer(Answer):
     jobs: list[AssignmentAnswer] = []
     speaks: Annotated[
         list[str] | UnsetType,
-        Meta(description="Which of the worker's `types` and `waking` all nodes support."),
+        Meta(description="Confirms the worker's `types` and `waking`. A worker can ignore it."),
     ] = UNSET
     woken: Annotated[
         list[AttemptAnswer] | UnsetType,

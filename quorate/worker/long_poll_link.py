@@ -134,7 +134,6 @@ class PollLink:
         self._register_lock = asyncio.Lock()
         self._loops: list[asyncio.Task[None]] = []
         self._heartbeat_now = asyncio.Event()
-        self._may_poll_for_news = asyncio.Event()
 
     async def run(self) -> None:
         """Registers the worker, and then polls, sends heartbeats and reports until `leave`."""
@@ -295,14 +294,10 @@ class PollLink:
             runner.public_ids = {
                 int(job.job_id): job.public_id for job in polled.jobs if job.public_id
             }
-            runner.keeps_types |= TYPES in (polled.speaks or ())
             runner.start([*map(_assignment, polled.jobs)])
-            if WAKING in (polled.speaks or ()):
-                self._may_poll_for_news.set()
 
     async def _poll_for_news(self) -> None:
         """Keeps a poll open even while the worker is full or drains."""
-        await self._may_poll_for_news.wait()
         await self._send_poll(0)
 
     async def _send_poll(self, jobs_max: int) -> PollAnswer:
@@ -334,8 +329,7 @@ class PollLink:
         sent_at, meter = asyncio.get_running_loop().time(), self._parts.usage
         if meter is not None and (usage := meter.read()) is not None:
             body = msgspec.structs.replace(body, cpu_cores=usage[0], memory_bytes=usage[1])
-        # Types show that every node has this release. An older one would refuse the field.
-        if self._parts.job_meters and runner.keeps_types:
+        if self._parts.job_meters:
             body = replace(body, job_usage=[*map(_held_usage, self._parts.job_meters.read())])
         response = await self._transport.request(
             "POST", self._path("heartbeat"), msgspec.json.encode(body), may_arrive_late=True

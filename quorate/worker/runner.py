@@ -61,7 +61,6 @@ class Runner(AttemptTasks):
         super().__init__(outbox, self.release_slots)
         self.slots = slots
         self.public_ids: PublicIds = {}  # The link sets them for the jobs that it starts next.
-        self.keeps_types = False  # The link sets it once the cluster stores the types of values.
         self._restart_tasks = set()
         outbox.stream_chunks.is_running = lambda key: key in self.running
         self._released_slots = 0
@@ -214,7 +213,6 @@ class Runner(AttemptTasks):
             has_locks,
             overtime_ms,
             hides_logical_time,
-            self.keeps_types,
             options.payload_types,
             options.progress_timeout_ms,
         )

@@ -50,7 +50,6 @@ class JobDefinition(msgspec.Struct):
     has_locks: bool = False
     overtime_ms: int = 0  # by which the job's deadline has shortened `timeout_ms`
     hides_logical_time: bool = False
-    keeps_types: bool = False  # The cluster stores the types of values.
     payload_types: str = ""
     progress_timeout_ms: int = 0
 
@@ -120,7 +119,6 @@ class RunningAttempt(msgspec.Struct, eq=False):
         )
         context.logical_time = definition.logical
         context._hides_logical_time = definition.hides_logical_time
-        context._keeps_types = definition.keeps_types
         if definition.fit is not None:
             context._feeds_job = definition.fit.feeds_job
             context._feeds_with_types = definition.fit.feeds_with_types

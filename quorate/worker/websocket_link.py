@@ -348,8 +348,6 @@ class WebSocketLink:
                 reports.ack(frame.seq, frame.stale)
             elif isinstance(frame, from_node.PublicIds):
                 runner.public_ids = frame.secret or frame.by_job
-            elif isinstance(frame, from_node.Speaks):
-                runner.keeps_types = frames.TYPES in frame.capabilities
             elif isinstance(frame, from_node.Saved | from_node.Begun | from_node.Answered):
                 reports.steps.take(frame)
             elif isinstance(frame, from_node.Cancel):

@@ -57,12 +57,10 @@ def eventually(check: Callable[[], object]) -> None:
             return
 
 
-def build_wheels(
-    folder: Path, *requirements: str, npm_cache: Path | None = None, python: str = sys.executable
-) -> None:
+def build_wheels(folder: Path, *requirements: str, npm_cache: Path | None = None) -> None:
     """The namespaces reach no package index, so their pip installs from this folder. A build in a
     namespace takes the browser libraries from `npm_cache`."""
-    pip = [sys.executable, "-m", "pip", "--python", python]
+    pip = [sys.executable, "-m", "pip"]
     environment = dict(INSTALLER_ENVIRONMENT)
     if npm_cache:
         environment["NPM_CONFIG_CACHE"] = str(npm_cache)

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -232,9 +231,9 @@ def restore(operator: Operator) -> None:
     assert operator.ask(f"jobs show {kept}")["status"] == "pending"
 
 
-def wheel_of(checkout: Path, folder: Path, python: str = sys.executable) -> Path:
+def wheel_of(checkout: Path, folder: Path) -> Path:
     """Returns the release's wheel, and puts its dependencies where the hosts' pip finds them."""
-    build_wheels(folder / "wheels", f"{checkout}[tls]", python=python)
+    build_wheels(folder / "wheels", f"{checkout}[tls]")
     (wheel,) = (folder / "wheels").glob("quorate*.whl")
     (folder / checkout.name).mkdir(exist_ok=True)
     return wheel.rename(folder / checkout.name / wheel.name)
@@ -275,10 +274,9 @@ def test_the_manual_from_the_installation_to_a_restore(folder: Path) -> None:
 
 
 def test_the_manual_upgrades_the_last_release(folder: Path) -> None:
-    """The cluster was installed with the guide, the units and the settings of that release, on
-    Debian's own Python."""
+    """The cluster was installed with the guide, the units and the settings of that release."""
     released = unpack(RELEASES[LAST_RELEASE], folder / "released")
-    old = wheel_of(released, folder, "/usr/bin/python3")
+    old = wheel_of(released, folder)
     new = wheel_of(ROOT, folder)
     page = Page("upgrade.md")
     with three_hosts(folder) as hosts:

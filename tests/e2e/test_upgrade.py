@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import platform
 import secrets
 import sys
 from asyncio.subprocess import Process
@@ -18,7 +17,7 @@ from chaos.live.processes import NODE, ROOT, Child, LocalCluster, NodeChild, loo
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
 from quorate import Client, Conflict
 from tests.e2e.conftest import FLAGS, QUICK_FAILOVER, quorate
-from tests.releases import LAST_RELEASE, RELEASES, python_of_old_releases, unpack
+from tests.releases import LAST_RELEASE, RELEASES, unpack
 
 pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(600)]
 
@@ -31,11 +30,8 @@ STOPPED_UPGRADE = "stop every node, standby and cell"
 async def launch_from(
     source: Path, argv: Sequence[str], log_path: Path, env: Mapping[str, str]
 ) -> Process:
-    """Starts a process with the product in `source`, and with the tests of this checkout. An
-    earlier release runs on its own Python."""
-    python = sys.executable if source == ROOT else python_of_old_releases()
-    replaced = {str(NODE): str(source / "node.py"), sys.executable: python}
-    words = [replaced.get(word, word) for word in argv]
+    """Starts a process with the product in `source`, and with the tests of this checkout."""
+    words = [str(source / "node.py") if word == str(NODE) else word for word in argv]
     with log_path.open("ab") as log:
         return await asyncio.create_subprocess_exec(
             *words,
@@ -76,7 +72,7 @@ async def until_level(cluster: LocalCluster, level: int) -> None:
 
 @pytest.mark.parametrize(
     ("release", "cap"),
-    [("0.7.0", []), pytest.param("0.8.0", ["--feature-level-max=17"], marks=pytest.mark.nightly)],
+    [("0.8.0", []), pytest.param("0.9.0", ["--feature-level-max=18"], marks=pytest.mark.nightly)],
 )
 async def test_the_level_of_an_older_cluster_rises_only_once_no_older_node_answers(
     tmp_path: Path, release: str, cap: list[str]
@@ -98,7 +94,7 @@ async def test_the_level_of_an_older_cluster_rises_only_once_no_older_node_answe
 
         await restart(second, ROOT)
         await until_logged(cluster, [first, second], f"still runs on {third.raft}")
-        assert all(node.is_running and level_on_disk(node) == 17 for node in cluster.nodes)
+        assert all(node.is_running and level_on_disk(node) == 18 for node in cluster.nodes)
         for path in ("/readyz", "/v1/jobs?consistency=stale"):
             assert (await cluster.request("GET", path, second))[0] == 503
 
@@ -231,7 +227,6 @@ async def test_three_nodes_and_their_workers_follow_the_upgrade_page_under_load(
         monkeypatch.setenv("QUORATE_NODES", home.urls)
         (old_worker,) = await site.start_programs(site.old, "old")
         await site.take_orders()
-        python = platform.python_version()
 
         await site.old_command("cluster", "status")
         await quorate("rehearse", "--for", "2s")
@@ -240,7 +235,8 @@ async def test_three_nodes_and_their_workers_follow_the_upgrade_page_under_load(
         first, second = (node for node in home.nodes if node is not leader)
         await site.roll(home, first, ROOT)
         members = (await home.get("/v1/cluster?consistency=stale", first))["members"]
-        assert Counter(member["python"] for member in members) == {python: 1, None: 2}
+        levels = Counter(member["feature_levels"][-1] for member in members)
+        assert levels == {HIGHEST_LEVEL: 1, OLDEST_SERVED_LEVEL: 2}
         await site.roll(home, second, ROOT)
         await site.roll(home, leader, ROOT)
         await site.old_command("cluster", "status")
@@ -249,10 +245,11 @@ async def test_three_nodes_and_their_workers_follow_the_upgrade_page_under_load(
         await quorate("apps", "deploy", f"{APP}:app", "--release=new", "--canary")
         await site.start_programs(ROOT, "new")
 
-        async def have_both_pythons() -> bool:
-            return {worker.python for worker in await admin.workers.list()} == {python, None}
+        async def have_both_releases() -> bool:
+            workers = await admin.workers.list()
+            return {worker.labels["quorate.release"] for worker in workers} == {"old", "new"}
 
-        await home.until(have_both_pythons, "workers of both releases", READY_S)
+        await home.until(have_both_releases, "workers of both releases", READY_S)
         await site.take_orders()
         assert await old_worker.stop() == 0
         await quorate("apps", "promote", "shop", "new")

@@ -105,10 +105,6 @@ async def start_worker(observed: ObservedNode) -> AsyncIterator[StartWorker]:
         task.exception()
 
 
-# The tests of the last release turn on the built-in tasks with these variables.
-BUILT_IN_VARIABLES = ("QUORATE_WORKER_COMMAND", "QUORATE_WORKER_HTTP")
-
-
 @pytest.fixture
 async def start_process(observed: ObservedNode, tmp_path: Path) -> AsyncIterator[StartProcess]:
     """Starts a `quorate worker` process for the tasks in `source`, and returns it once it has
@@ -118,7 +114,6 @@ async def start_process(observed: ObservedNode, tmp_path: Path) -> AsyncIterator
     async def start(source: str, *options: str, **popen: Any) -> Process:
         (tmp_path / "harm.py").write_text(source)
         environment = {k: v for k, v in os.environ.items() if not k.startswith("QUORATE_")}
-        environment |= {k: os.environ[k] for k in BUILT_IN_VARIABLES if k in os.environ}
         environment |= {
             "PYTHONPATH": f"{ROOT}:{tmp_path}",
             "QUORATE_NODES": ",".join(observed.urls),

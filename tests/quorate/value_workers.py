@@ -53,7 +53,7 @@ async def serving(app: Scheduler, where: str, **settings: Any) -> AsyncIterator[
 
 @asynccontextmanager
 async def old_worker(app: Scheduler, **options: Any) -> AsyncIterator[None]:
-    """Runs a worker that, like those of 0.8.0, does not list the capability."""
+    """Runs a worker that, like one in another language, does not list the capability."""
     frame_decoding.CAPABILITIES.remove(TYPES)
     try:
         async with Worker(app, **options) as worker:

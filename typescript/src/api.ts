@@ -7996,7 +7996,7 @@ export interface components {
          */
         PollAnswer: {
             jobs: components["schemas"]["AssignmentAnswer"][];
-            /** @description Which of the worker's `types` and `waking` all nodes support. */
+            /** @description Confirms the worker's `types` and `waking`. A worker can ignore it. */
             speaks?: string[];
             /** @description The attempts for which a wait has ended. Read their new steps. */
             woken?: components["schemas"]["AttemptAnswer"][];

@@ -65,14 +65,12 @@ class Rig(LocalCluster):
         self._servers: list[Child] = []
         (folder / "data.key").write_text(f"{secrets.token_hex(32)}\nred={secrets.token_hex(32)}\n")
         (folder / "clock").write_bytes(bytes(8))
-        # The settings of the last release have no key for the workers.
-        self._has_worker_key = "worker_key_file" in shipped_settings(programs).read_text()
         flags = [
             f"--config={shipped_settings(programs)}",
             "--cluster-secret-file=cluster_secret",
             "--access-key-file=admin.key",
             "--encryption-key-file=data.key",
-            *(["--worker-key-file=worker.key"] if self._has_worker_key else []),
+            "--worker-key-file=worker.key",
             *flags,
         ]
         places = [
@@ -181,9 +179,6 @@ class Rig(LocalCluster):
                 await admin.access.set_quotas(tenant, Quotas(submissions_per_minute=1_000_000))
                 created = await admin.access.create(tenant, role="submitter", tenant=tenant)
                 (self.folder / f"{tenant}.key").write_text(created.key)
-            if not self._has_worker_key:
-                created = await admin.access.create("workers", role="worker")
-                (self.folder / "worker.key").write_text(created.key)
 
     async def visit(self, tenant: str, action: str, **arguments: Any) -> Any:
         """Sends one request to the shop. A request that fails is a fault, and returns None."""

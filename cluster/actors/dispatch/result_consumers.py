@@ -6,7 +6,6 @@ from enum import IntFlag
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.reducers.workflows.which_failures_are_handled import fails_regardless_of
 from cluster.machine.state import State
 from cluster.machine.stored.durable.tables.child_calls import CALLS
@@ -46,7 +45,7 @@ class ResultConsumers:
     """A consumer is a later step, a calling function, an `on_success` job or a step's undo."""
 
     def __init__(self) -> None:
-        self._uses_by_graph: dict[tuple[int, int, int], dict[int, ResultUse]] = {}
+        self._uses_by_graph: dict[tuple[int, int], dict[int, ResultUse]] = {}
 
     def uses(self, state: State, job_ids: Sequence[int]) -> dict[int, ResultUse]:
         """Return the jobs on whose results anything depends."""
@@ -65,7 +64,7 @@ class ResultConsumers:
             flow = state.tables.workflows.by_id.get(watcher.id)
             if flow is None:
                 return ResultUse.NOTHING
-            use = self._uses_of_steps(flow, state.level).get(watcher.place, ResultUse.NOTHING)
+            use = self._uses_of_steps(flow).get(watcher.place, ResultUse.NOTHING)
             is_teardown = use and flow.plans[watcher.place].teardown_of is not None
             if is_teardown and fails_regardless_of(state, flow, watcher.place):
                 return use & ~ResultUse.STARTS_UNDOS  # The undos are due already.
@@ -74,15 +73,15 @@ class ResultConsumers:
             called = state.tables.callers.get(watcher.id).calls[job_id]
             return ResultUse.STARTS_UNDOS if called.reads_json else _feeding(called.takes_types)
         if watcher.kind == CALLBACKS and state.tables.callbacks.get(watcher.id).on_success:
-            return _feeding(state.level >= LEVEL_19)
+            return ResultUse.FEEDS_TYPES
         return ResultUse.NOTHING
 
-    def _uses_of_steps(self, flow: Workflow, level: int) -> dict[int, ResultUse]:
-        graph = flow.id, flow.replaced_graphs, level
+    def _uses_of_steps(self, flow: Workflow) -> dict[int, ResultUse]:
+        graph = flow.id, flow.replaced_graphs
         if graph not in self._uses_by_graph:
             if len(self._uses_by_graph) >= GRAPHS_CACHED:
                 self._uses_by_graph.clear()
-            self._uses_by_graph[graph] = _derive_uses(flow, level)
+            self._uses_by_graph[graph] = _derive_uses(flow)
         return self._uses_by_graph[graph]
 
 
@@ -90,7 +89,7 @@ def _feeding(has_types: bool) -> ResultUse:
     return ResultUse.FEEDS_TYPES if has_types else ResultUse.FEEDS_JSON
 
 
-def _derive_uses(flow: Workflow, level: int) -> dict[int, ResultUse]:
+def _derive_uses(flow: Workflow) -> dict[int, ResultUse]:
     feeding = {index for index, plan in enumerate(flow.plans) if plan.undo}
     uses: dict[int, ResultUse] = {}
     if feeding:
@@ -100,8 +99,8 @@ def _derive_uses(flow: Workflow, level: int) -> dict[int, ResultUse]:
             if plan.each is not None and _always_maps(plan) and not flow.plans[plan.each].is_group:
                 uses[plan.each] |= ResultUse.GIVES_ITEMS
     feeding.update(source for plan in flow.plans for source in plan.data_sources())
-    # A run that was stored below level 19 does not say where its payloads have their inputs.
-    has_types = level >= LEVEL_19 and all(plan.type_texts for plan in flow.plans if plan.inputs)
+    # A run that an earlier release stored may not say where its payloads have their inputs.
+    has_types = all(plan.type_texts for plan in flow.plans if plan.inputs)
     for index in feeding:
         uses[index] = uses.get(index, ResultUse.NOTHING) | _feeding(has_types)
     return uses

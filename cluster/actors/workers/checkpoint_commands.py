@@ -4,21 +4,18 @@ from collections.abc import Sequence
 
 from msgspec import DecodeError, Raw, json
 
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.stored.jobs.commands import SaveCheckpoints
 from quorate.wire.workers import CHECKPOINT_TYPES
 
 _TYPES_KEY = json.encode(CHECKPOINT_TYPES)
 
 
-def checkpoint_command(
-    level: int, worker_id: int, items: Sequence[tuple[int, int, bytes]]
-) -> SaveCheckpoints:
+def checkpoint_command(worker_id: int, items: Sequence[tuple[int, int, bytes]]) -> SaveCheckpoints:
     """Each item has a job id, an attempt and a state. The command records which states have types,
     because the leader cannot cheaply read a state that is encrypted or on disk."""
     job_ids, attempts, states = map(list, zip(*items, strict=True))
     latest = dict(zip(job_ids, states, strict=True))
-    with_types = [each for each, state in latest.items() if level >= LEVEL_19 and _has_types(state)]
+    with_types = [each for each, state in latest.items() if _has_types(state)]
     return SaveCheckpoints(worker_id, job_ids, attempts, states, tuple(with_types))
 
 

@@ -19,7 +19,6 @@ from cluster.actors.alerts.schedule_health import without_cause
 from cluster.actors.alerts.watched_values import RUN_FAILED
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.reducers.alerts.channels import channels
 from cluster.machine.reducers.alerts.checkins import checkins
@@ -35,7 +34,7 @@ from cluster.services.access.quota_enforcement import require_below_count_limit
 from cluster.services.access.resource_owners import acting_for_owner
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.decoding import BodyDecoder, encode_json
-from cluster.services.base.errors import ProblemError, require_level
+from cluster.services.base.errors import ProblemError
 from cluster.services.base.job_ids import job_id_of
 from cluster.services.base.list_search import SearchText, matches
 from cluster.services.base.name_validation import validation_error
@@ -293,8 +292,6 @@ def _find_incident(node: NodeParts, text: str) -> Incident:
 def _build_alert(node: NodeParts, name: str, request: AlertRequest) -> Alert:
     """Validates a request and builds its `Alert`. Raises ProblemError."""
     watch = WATCHES[request.watch]
-    if request.watch == "low_utilisation":  # A leader of the last release would not evaluate it.
-        require_level(node.raft.state.level, LEVEL_19, "an alert on low_utilisation needs")
     if not watch.least <= request.limit <= watch.most:
         raise validation_error(
             "/limit",

@@ -33,7 +33,6 @@ from cluster.services.applications.switch import Switch, runs_in_this_cell
 from cluster.services.applications.task_defaults import queues_to_record
 from cluster.services.applications.worker_warnings import worker_warnings
 from cluster.services.base.errors import ProblemError, problem_from_rejection
-from cluster.services.jobs.job_options import require_level_for_definition
 from cluster.services.manifests.stored_manifests import stored_manifest
 from cluster.services.schedules.create_and_update import CONCURRENT_CHANGE_REJECTIONS
 from quorate.wire import applications as wire
@@ -46,7 +45,6 @@ TRIES_MAX = 8
 async def announce(node: NodeParts, name: str, request: wire.AnnounceRequest) -> wire.Announced:
     """Stores a version, and makes it current if it should be. Raises ProblemError if a new version
     could not be deployed, and then stores nothing."""
-    require_level_for_definition(node.raft.feature_level, request.manifest)
     version, deployments = version_without_outline(name, request), node.registry.deployments
     known = node.raft.state.tables.versions.find(version.name)
     row = node.raft.state.tables.applications.find(version.application)

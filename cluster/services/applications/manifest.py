@@ -246,6 +246,6 @@ async def plans_of(
         request = await _WORKFLOW.read(bytes(workflow.definition), None, node.clock)
         with without_defaults():
             plans = build_step_plans(
-                request, node.settings, partial(with_defaults, node), level=node.raft.state.level
+                request, node.settings, partial(with_defaults, node), will_run=True
             )
             return await TimeSlicer(node.clock).run(plans)

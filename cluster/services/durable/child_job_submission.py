@@ -15,7 +15,6 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.machine import views
 from cluster.machine.base.command_results import PerJobCodes, Rejected
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.reducers.gates import wait_reasons
 from cluster.machine.reducers.jobs.ending.outcome_json_for_dependents import (
     JobEnd,
@@ -36,7 +35,6 @@ from cluster.services.base.errors import (
     ProblemError,
     enforce_rules,
     problem_from_rejection,
-    require_level,
 )
 from cluster.services.jobs.admission import admit_call, ahead_of_backlog, count_by_queue, quotas_of
 from cluster.services.jobs.declared_task_defaults import with_defaults
@@ -141,7 +139,7 @@ async def _call_command(node: NodeParts, move_id: MoveId, move: CallMove) -> Cal
     inherited = [name for name in request.job.metadata or () if name not in own_names]
     groups = [single_job_group(request.job, node.clock.now_ms(), settings)]
     if request.detached:
-        _require_detachable(node, request)
+        _require_detachable(request)
     admit_call(node, groups[0].spec.queue)
     groups = ahead_of_backlog(node, groups, is_awaited=True)
     await scope_unique_keys(node, groups)
@@ -160,16 +158,15 @@ async def _call_command(node: NodeParts, move_id: MoveId, move: CallMove) -> Cal
     if request.stream:
         next_number = node.live.streams.next_chunk_number(call.job_id, move_id.attempt)
         call = replace(call, streams_after=next_number - 1)
-    if request.reads_json and node.raft.state.level >= LEVEL_19:
+    if request.reads_json:
         call = replace(call, reads_json=True)
-    if move.stops_for_locks and node.raft.state.level >= LEVEL_19:
+    if move.stops_for_locks:
         _require_no_lock_cycle(node, call)
         call = replace(call, stops_for_locks=True)
     return replace(call, other_names=await other_names(node, call.job_id, wait.name))
 
 
-def _require_detachable(node: NodeParts, request: wire.CallRequest) -> None:
-    require_level(node.raft.state.level, LEVEL_19, "ctx.submit needs")
+def _require_detachable(request: wire.CallRequest) -> None:
     if request.undo is not None or request.must_finish or request.stream:
         raise ProblemError("validation", "a detached job has no `undo`, `must_finish` or `stream`")
 

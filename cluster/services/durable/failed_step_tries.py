@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from cluster.actors.dispatch.past_failures import avoided_workers
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.reducers.gates import wait_reasons
 from cluster.machine.stored.durable.commands import Leave
 from cluster.machine.stored.durable.rows import FailedTries
@@ -74,7 +73,7 @@ def _avoids_its_worker(node: NodeParts, job: Job, report: _Report) -> bool:
     return bool(avoided & session.bit)
 
 
-def with_waiting_steps(leave: Leave, move: LeaveMove, level: int) -> Leave:
+def with_waiting_steps(leave: Leave, move: LeaveMove) -> Leave:
     """Adds what a suspending function says about its waiting steps."""
     suspension = _decode(move, Suspension) or Suspension()
     failed_tries = None if suspension.failed_on is None else _failed_tries(suspension.failed_on)
@@ -82,8 +81,8 @@ def with_waiting_steps(leave: Leave, move: LeaveMove, level: int) -> Leave:
         leave,
         failed_tries=failed_tries,
         retains_locks=suspension.retains_locks,
-        only_listens=suspension.only_listens and level >= LEVEL_19,
-        slotless_ms=suspension.slotless_ms if level >= LEVEL_19 else 0,
+        only_listens=suspension.only_listens,
+        slotless_ms=suspension.slotless_ms,
     )
 
 

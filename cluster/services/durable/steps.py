@@ -15,7 +15,6 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads import encryption_envelopes
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.machine.base.command_results import PerJobCodes, Rejected
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.reducers.durable.outlasting_jobs import must_suspend
 from cluster.machine.reducers.durable.step_tokens import step_rates
 from cluster.machine.reducers.gates import wait_reasons
@@ -50,7 +49,7 @@ from cluster.machine.views import JobView
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.services.base.errors import ProblemError, problem_from_rejection, require_level
+from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.base.job_ids import parse_job_id
 from cluster.services.base.parameters import ReadQuery
 from cluster.services.base.times import time_field, to_ms
@@ -375,7 +374,6 @@ def _require_valid_fields(node: NodeParts, request: wire.Move, *, with_classes: 
     if message := wire.size_fault(0 if request.value is UNSET else len(bytes(request.value))):
         raise ProblemError("payload_too_large", message)
     if request.types:
-        require_level(node.raft.state.level, LEVEL_19, "the types of a value need")
         require_valid_types(request.types, "/types", with_classes=with_classes)
 
 
@@ -395,7 +393,7 @@ def _operation_of(
     """Converts a move to its log record. `pause_ms` is the delay before a step's next try."""
     match move:
         case StepMove():
-            return Save(*move_id, _step_record(node, now_ms + pause_ms, move))
+            return Save(*move_id, _step_record(now_ms + pause_ms, move))
         case SleepMove() | SleptMove():
             return Save(*move_id, _sleep_record(now_ms, move))
         case WaitMove():
@@ -413,13 +411,12 @@ def _operation_of(
     raise AssertionError(f"A {type(move).__name__} is handled earlier.")
 
 
-def _step_record(node: NodeParts, at_ms: int, move: StepMove) -> Record:
-    has_level_19 = node.raft.state.level >= LEVEL_19
+def _step_record(at_ms: int, move: StepMove) -> Record:
     mark = mark_of(move.name, move.result_mark if isinstance(move, CompletedMove) else 0)
-    if isinstance(move, TriedMove) and not mark and has_level_19:
+    if isinstance(move, TriedMove) and not mark:
         mark = records.POSTPONED_MARK if step_error(move).is_postponed else 0
-    fact = fact_of(move.facts) if has_level_19 else ""
-    if mark == records.ENDING_MARK and announces_undo(node, move.name):
+    fact = fact_of(move.facts)
+    if mark == records.ENDING_MARK and announces_undo(move.name):
         fact = HAS_UNDO
     return Record(
         name=move.name,
@@ -485,17 +482,17 @@ def _leave_of(node: NodeParts, now_ms: int, move_id: MoveId, move: LeaveMove) ->
     leave = Leave(*move_id, move.ended_waits, now_ms + to_ms(move.idle_seconds))
     if move.value is UNSET:
         return leave
-    return with_waiting_steps(leave, move, node.raft.state.level)
+    return with_waiting_steps(leave, move)
 
 
 def fact_of(facts: Sequence[str]) -> str:
     return next((each for each in facts if each in RECORD_FACTS), "")
 
 
-def announces_undo(node: NodeParts, name: bytes) -> bool:
+def announces_undo(name: bytes) -> bool:
     """Returns whether the record gets `HAS_UNDO` as its `event`, which reducers can read even if
     the name is encrypted."""
-    return node.raft.state.level >= LEVEL_19 and name.endswith(HAS_UNDO_END)
+    return name.endswith(HAS_UNDO_END)
 
 
 def mark_of(name: bytes, result_mark: int) -> int:
@@ -718,7 +715,7 @@ def holds_lock_or_limit(node: NodeParts, view: JobView) -> bool:
     """Returns whether the running job holds a lock, key or limit that other jobs may wait for.
     A caller's lock counts, because the job's suspension may release it."""
     state = node.raft.state
-    if state.level >= LEVEL_19 and is_called_under_lock(state.tables, view.id):
+    if is_called_under_lock(state.tables, view.id):
         return True
     has_no_locks_or_keys = (
         state.tables.lock_queues.get(view.id) is None and view.id not in state.tables.job_keys.jobs

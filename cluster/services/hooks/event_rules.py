@@ -243,7 +243,6 @@ async def start_jobs(
             PRINCIPAL.set(submitting_principal("rule", row.name, row.tenant))
             definition, options = decode_triggered_job(row)
             request = triggered_job_request(
-                node.raft.state.level,
                 definition,
                 without_tenant(event),
                 body,

@@ -14,7 +14,6 @@ from cluster.machine.base.command_results import (
     Rejected,
     Result,
 )
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.reducers.durable import event_retention as retention
 from cluster.machine.reducers.workflows.event_delivery import has_room, stored_result
@@ -25,7 +24,7 @@ from cluster.machine.stored.hooks.rows import Event
 from cluster.services.access.finished_jobs import queue_of_finished
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant
-from cluster.services.base.errors import ProblemError, problem_from_rejection, require_level
+from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.times import time_field, to_ms
 from cluster.services.hooks.event_rules import (
@@ -60,7 +59,7 @@ async def publish_event(
     `count_bytes` charges the payloads of the jobs that it starts to the caller's quota."""
     state = node.raft.state
     payload = _payload(node, request)
-    types = _types(node, request)
+    types = _types(request)
     ttl_ms = to_ms(wire.TTL_SECONDS if request.ttl_seconds is None else request.ttl_seconds)
     # The state machine checks this, too, but a repetition must not start the job of a new rule.
     if key.key and (earlier := stored_result(state, key.key, key.fingerprint)) is not None:
@@ -125,12 +124,9 @@ def _payload(node: NodeParts, request: wire.EventRequest) -> bytes:
     return EXPLICIT_NULL if payload == NO_PAYLOAD else payload
 
 
-def _types(node: NodeParts, request: wire.EventRequest) -> str:
-    """Below level 19, the SDK repeats the request without types. If they were ignored instead, a
-    retry at a node of the last release would need another body for the same idempotency key."""
+def _types(request: wire.EventRequest) -> str:
     if not (types := request.payload_types):
         return ""
-    require_level(node.raft.state.level, LEVEL_19, "the types of an event need")
     if len(envelope_types(types)) > PAYLOAD_TYPES_MAX:
         text = (
             "The event has too many parts of different types, such as Decimal or datetime. Send "

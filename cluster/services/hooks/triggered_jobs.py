@@ -12,7 +12,6 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.command_encryption import decrypted_row
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.machine.base.command_results import Submitted
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.commands import ON_CONFLICT_REJECT, JobGroup
 from cluster.machine.stored.hooks.rows import Hook, Rule
 from cluster.machine.stored.workflows.output_conditions import value_at
@@ -25,7 +24,6 @@ from cluster.services.base.name_validation import validation_error
 from cluster.services.hooks.webhook_body_parsing import lenient_json
 from cluster.services.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.services.jobs.description_and_metadata import keys_and_notes_of
-from cluster.services.jobs.job_options import require_level_for_definition
 from cluster.services.jobs.request_to_job_groups import single_job_group
 from cluster.services.jobs.shard_placement import require_unsharded
 from cluster.services.jobs.submission import IdempotencyKey, earlier_result_if_full, submit
@@ -78,7 +76,6 @@ def validated_definition(node: NodeParts, job: StartedRequest, tag: str) -> byte
         for name in FIELDS
         if (value := getattr(job, name)) is not UNSET and value != getattr(default, name)
     }
-    require_level_for_definition(node.raft.feature_level, set_fields)
     definition = encode_json(set_fields)
     _require_readable(definition)
     return with_short_names(definition)
@@ -102,7 +99,6 @@ def _require_readable(definition: bytes) -> None:
 
 
 def triggered_job_request(
-    level: int,
     definition: bytes,
     event: str,
     body: Any,
@@ -110,14 +106,13 @@ def triggered_job_request(
     headers: Mapping[str, str] | None = None,
 ) -> JobRequest:
     """Builds the job request for one event or delivery. `body` is any value that JSON can
-    encode, and `level` is the cluster's feature level."""
+    encode."""
     job = _decode(definition)
     payload = {"event": event, "body": body}
     if headers is not None:
         payload["headers"] = headers
     envelope = escape_secret_refs(encode_json(payload))
-    if level >= LEVEL_19:
-        envelope = with_argument_mark(envelope, EVENT_ENVELOPE)
+    envelope = with_argument_mark(envelope, EVENT_ENVELOPE)
     request = _request(job, envelope)
     request.tags = [*(request.tags or ()), tag]
     if job.key is None and not job.metadata_from:

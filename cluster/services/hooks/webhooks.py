@@ -267,7 +267,6 @@ async def _start_job(
     definition, options = decode_triggered_job(row)
     headers = documented_headers(row.sender, received) if options.headers else None
     request = triggered_job_request(
-        node.raft.state.level,
         definition,
         delivery.event,
         received.data,

@@ -13,7 +13,6 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.base.command_results import Submitted
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.stored.jobs.rows import KeySet
@@ -46,7 +45,6 @@ from cluster.services.jobs.submission import (
 )
 from cluster.services.jobs.submission_warnings import batch_warnings, payload_warnings
 from cluster.services.jobs.submitting_job import with_parents
-from quorate.wire.jobs import JobRequest
 from quorate.wire.shards import OTHER_CELL
 
 WARNINGS_MAX = 20
@@ -84,8 +82,6 @@ async def prepare_batch(
         items = await _within_shard(
             node, shards, items, is_from_relay=is_from_relay, names_shard=names_shard
         )
-    if node.raft.feature_level < LEVEL_19 and not isinstance(items, CompactBatch):
-        items = [*map(_refused_for_level, items)]
     heads = [items.head] if isinstance(items, CompactBatch) else items
     warnings = await slicer.run(batch_warnings(node, heads))
     warnings += await slicer.run(payload_warnings(node, items))
@@ -93,23 +89,6 @@ async def prepare_batch(
     grouped = await slicer.run(group_jobs(items, node.clock.now_ms(), node.settings))
     admission_problems = await slicer.run(_refuse_overflow(node, grouped))
     return PreparedBatch(len(items), grouped, key, admission_problems, warnings)
-
-
-def _refused_for_level(job: JobRequest | ProblemError) -> JobRequest | ProblemError:
-    """The proposer would refuse the whole batch, in which the SDK merges unrelated submissions."""
-    if isinstance(job, ProblemError):
-        return job
-    if job.on_conflict == "cancel_previous":
-        text = "on_conflict cancel_previous needs feature level 19. Run `quorate cluster upgrade`."
-        return ProblemError("feature_level", text, pointer="/on_conflict")
-    if not job.payload_types:
-        return job
-    return ProblemError(
-        "feature_level",
-        "An argument needs its Python type, which a cluster stores from feature level 19 on. Name "
-        "the type in the parameter's annotation, or run `quorate cluster upgrade`.",
-        pointer="/payload_types",
-    )
 
 
 async def _within_shard(

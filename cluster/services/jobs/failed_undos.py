@@ -67,7 +67,7 @@ def _of_loose_end(state: State, row: LooseEnd) -> list[FailedUndo]:
 
 
 def _of_workflow(state: State, workflow_id: int) -> Iterator[FailedUndo]:
-    """Also finds the undos from before feature level 19, which have no loose end."""
+    """Also finds the undos that an earlier release stored without a loose end."""
     for job_id in _undo_ids(state, workflow_id):
         if job_id in state.tables.dead:
             yield FailedUndo(job_id, workflow_id)

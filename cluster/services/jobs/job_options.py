@@ -5,7 +5,6 @@ an option in `SPEC_OPTIONS` works for all of them. `quorate/wire/parsing/job_fie
 request fields. Names lose or gain the prefix of the caller's tenant here.
 """
 
-import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from operator import attrgetter
@@ -14,7 +13,6 @@ from typing import Any, NamedTuple, Protocol
 from msgspec import UNSET, Raw, Struct, UnsetType
 from msgspec.structs import asdict
 
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.stored.jobs.requirements import AMOUNT_SCALE, Wants
 from cluster.machine.stored.jobs.rows import (
     PRIORITY_DEFAULT,
@@ -27,8 +25,6 @@ from cluster.machine.stored.jobs.rows import (
 from cluster.machine.stored.jobs.tables.notes import decode_notes
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.services.base.decoding import encode_json
-from cluster.services.base.errors import require_level
 from cluster.services.base.name_validation import check_label, validation_error
 from cluster.services.base.times import to_ms
 from cluster.services.jobs.own_retries import OwnRetries
@@ -170,20 +166,6 @@ def require_valid_types(types: str, pointer: str, *, with_classes: bool = False)
     """Types are not encrypted, so a field that took any text would store data in plain."""
     if problem := problem_with_types(types, with_classes=with_classes):
         raise validation_error(pointer, problem)
-
-
-def require_level_for_definition(level: int, definition: object) -> None:
-    """Raises ProblemError if a definition that is stored as JSON has something that a node of
-    the last release could not read."""
-    if level >= LEVEL_19:
-        return
-    text = encode_json(definition)
-    if b'"payload_types":' in text:
-        require_level(level, LEVEL_19, "the types of a payload need")
-    if b'"on_conflict":"cancel_previous"' in text:
-        require_level(level, LEVEL_19, "on_conflict cancel_previous needs")
-    if re.search(rb'"progress_timeout_seconds":\s*\d', text):
-        require_level(level, LEVEL_19, "a progress timeout needs")
 
 
 def job_changes_of(request: Struct, payload: bytes | None) -> JobChanges:

@@ -387,7 +387,7 @@ async def _rerun_command(
     )
     require_unsharded(node, definition)
     try:
-        building = build_step_plans(definition, node.settings, fill, level=node.raft.state.level)
+        building = build_step_plans(definition, node.settings, fill, will_run=True)
         plans = with_waits_in_tenant(node, await TimeSlicer(node.clock).run(building))
     except ProblemError as problem:
         problem.pointer = "/graph" + (problem.pointer or "").removeprefix("/steps")

@@ -176,9 +176,7 @@ async def _steps_of(node: NodeParts, workflow: WorkflowRequest) -> tuple[StepPla
     require_unsharded(node, workflow)
     slicer = TimeSlicer(node.clock)
     steps = await slicer.run(
-        build_step_plans(
-            workflow, node.settings, partial(with_defaults, node), level=node.raft.state.level
-        )
+        build_step_plans(workflow, node.settings, partial(with_defaults, node), will_run=True)
     )
     steps = with_waits_in_tenant(node, steps)
     require_readable_data(node, steps)

@@ -36,7 +36,6 @@ from cluster.services.jobs.declared_task_defaults import (
     default_queue,
     tenant_and_queue,
 )
-from cluster.services.jobs.job_options import require_level_for_definition
 from cluster.services.jobs.request_to_job_groups import callback_of
 from cluster.services.limits.declared_limits import check_declared_limits, limit_scopes
 from cluster.services.schedules.task_defaults_sync import sync_schedules_now
@@ -134,7 +133,6 @@ def validated_options(
     check_label(task, "/tasks")
     if options == NO_OPTIONS:
         return options
-    require_level_for_definition(node.raft.feature_level, options)
     if options.shard_by is not None:
         check_label(options.shard_by, "/tasks")
     try:

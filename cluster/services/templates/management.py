@@ -30,7 +30,6 @@ from cluster.services.base.name_validation import check_label, validation_error
 from cluster.services.base.pagination import NamesQuery, page_by_name
 from cluster.services.base.parameters import Query
 from cluster.services.base.times import time_field
-from cluster.services.jobs.job_options import require_level_for_definition
 from cluster.services.manifests.ownership import (
     declaring_application,
     require_deletable,
@@ -200,7 +199,6 @@ async def put_template(
     if request.source is not None and (fault := wire.version_tag_error(request.source)):
         raise validation_error("/source", fault)
     content = await validated_content(node, request, raw, table.find(stored_name))
-    require_level_for_definition(node.raft.feature_level, request)
     digest = await digest_among(node, table.find(stored_name), content)
     row, expected = table.find(stored_name), request.if_version or 0
     if row is not None and declaring_application(node, "template", stored_name):

@@ -7,7 +7,6 @@ from itertools import chain
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.reducers.workers import views as workers_views
 from cluster.machine.stored.jobs.requirements import release_of
@@ -19,7 +18,7 @@ from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.queue_scope import may_see_worker
 from cluster.services.access.tenant_name_prefixes import without_tenant
-from cluster.services.base.errors import ProblemError, require_level
+from cluster.services.base.errors import ProblemError
 from cluster.services.base.list_search import searched, yielding
 from cluster.services.base.pagination import items_fitting_page
 from cluster.services.base.parameters import WorkersQuery
@@ -128,7 +127,6 @@ async def drain_worker(node: NodeParts, worker_id: int) -> wire.WorkerView:
 
 async def resize_worker(node: NodeParts, worker_id: int, slots: int) -> wire.WorkerView:
     require_visible_worker(node, worker_id)
-    require_level(node.raft.feature_level, LEVEL_19, "resizing a worker needs")
     if RESIZE_LABEL not in find_worker(node, worker_id).spec.labels:
         raise ProblemError(
             "validation",

@@ -10,7 +10,6 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.long_polls import is_stored_without_speaks
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.reducers.durable.cleanup_on_cancel import is_uninterruptible
 from cluster.machine.stored.jobs import lifecycle
 from cluster.machine.stored.workers.capability_labels import RESIZE_LABEL, TYPES_LABEL, WAKING_LABEL
@@ -123,9 +122,10 @@ async def poll(
 
 
 def _shared_capabilities(node: NodeParts, worker_id: int) -> list[str]:
-    """Returns the worker's capabilities that it may use only if all nodes have them."""
+    """Returns the capabilities that a Python worker of 0.9.0 uses only once a node has confirmed
+    them."""
     row = node.raft.state.tables.workers.get(worker_id)
-    if row is None or node.raft.state.level < LEVEL_19:
+    if row is None:
         return []
     by_label = {TYPES_LABEL: TYPES, WAKING_LABEL: WAKING}
     return [name for label, name in by_label.items() if label in row.spec.labels]

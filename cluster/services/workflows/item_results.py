@@ -97,7 +97,7 @@ async def _from_history(
 async def _items_by_job_id(
     node: NodeParts, flow: Workflow, index: int, query: PageQuery
 ) -> tuple[list[ItemResult], bool]:
-    """Replaces `read_items` for a step that started below level 19 and has not recorded its jobs.
+    """Replaces `read_items` for a step that an earlier release started without recording its jobs.
     Their ids are in item order, unless a retry has given an item a new job."""
     plan = flow.plans[index]
     step = flow.steps[index]

@@ -102,7 +102,7 @@ async def plans_of_request(node: NodeParts, request: wire.WorkflowRequest) -> tu
     """Validates a submitted workflow, and builds its steps. Raises ProblemError."""
     require_unsharded(node, request)
     fill = partial(placed, node)
-    building = build_step_plans(request, node.settings, fill, level=node.raft.state.level)
+    building = build_step_plans(request, node.settings, fill, will_run=True)
     plans = await TimeSlicer(node.clock).run(building)
     plans = with_waits_in_tenant(node, plans)
     require_readable_data(node, plans)

@@ -11,7 +11,6 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.stored.jobs.rows import PRIORITY_MAX, JobSpec
 from cluster.machine.stored.workflows.output_conditions import Condition
@@ -25,7 +24,7 @@ from cluster.machine.stored.workflows.rows import (
 )
 from cluster.services.access.queue_scope import require_queue_access
 from cluster.services.access.tenant_name_prefixes import with_tenant
-from cluster.services.base.errors import ProblemError, enforce_rules, require_level, require_pattern
+from cluster.services.base.errors import ProblemError, enforce_rules, require_pattern
 from cluster.services.base.name_validation import check_label, validation_error
 from cluster.services.base.times import to_ms
 from cluster.services.jobs.job_options import spec_of
@@ -64,11 +63,11 @@ def build_step_plans(
     settings: Settings,
     fill: FillDefaults | None = None,
     *,
-    level: int = 0,
+    will_run: bool = False,
 ) -> Yielding[tuple[StepPlan, ...]]:
-    """Returns the step plans in dependency order. `fill` adds the options that tasks declare. Plans
-    that will run need the cluster's feature `level`. This generator yields wherever other work may
-    run. Raises ProblemError."""
+    """Returns the step plans in dependency order. `fill` adds the options that tasks declare. Only
+    plans that `will_run` get the types of their payloads. This generator yields wherever other work
+    may run. Raises ProblemError."""
     check_label(request.name, "/name")
     flattened = yield from flatten_steps(request, fill)
     try:
@@ -83,9 +82,7 @@ def build_step_plans(
     plans = tuple(
         replace(plan, is_whole=True) if plan.id in sub_workflows else plan for plan in plans
     )
-    if 0 < level < LEVEL_19 and any(plan.on_workflow_failure for plan in plans):
-        require_level(level, LEVEL_19, "a workflow's failure handler needs")
-    if level >= LEVEL_19:
+    if will_run:
         plans = yield from with_type_texts(plans)
     if request.failure_rule is not None:
         plans = tuple(replace(plan, failure_rule=request.failure_rule) for plan in plans)

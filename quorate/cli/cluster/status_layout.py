@@ -26,8 +26,7 @@ def print_status(view: View, args: Namespace) -> None:
     if health != "healthy":
         print_lines("To see what to do: `quorate problems`")
     print_heading("Members")
-    has_python = any(each.get("python") for each in members)  # An older node reports none.
-    print_records([_member_row(each, has_python=has_python) for each in members])
+    print_records([_member_row(each) for each in members])
     print_heading(f"Node {view['node_id']}")
     print_item(args, _node_fields(view))
     if storage := view.get("storage"):
@@ -43,7 +42,7 @@ def _health(view: View, *, is_complete: bool) -> str:
     return "healthy" if is_complete and view["ready"] and not view["warnings"] else "degraded"
 
 
-def _member_row(member: View, *, has_python: bool) -> View:
+def _member_row(member: View) -> View:
     notes = [*(member.get("failing_checks") or ())]
     if member["standing"] != "voter":
         notes.append(member["standing"])
@@ -55,8 +54,7 @@ def _member_row(member: View, *, has_python: bool) -> View:
         "id": member["id"],
         "role": member["role"],
         "status": "ok" if member["connected"] else "down",
-        **{name: member.get(name) for name in ("region", "lag_seconds", "version")},
-        **({"python": member.get("python")} if has_python else {}),
+        **{name: member.get(name) for name in ("region", "lag_seconds", "version", "python")},
         "note": notes or None,
     }
 

@@ -5,7 +5,6 @@ from uuid import uuid4
 
 from msgspec import UNSET, Raw
 
-from ...errors import QuorateError
 from ...system.fork_safety import late_import
 from ...wire.events import JOB_HEADER, EventRequest, SentEvent
 from .. import payloads
@@ -47,16 +46,6 @@ class Events(Resource[SentEvent]):
             text = payloads.encode_payload(payload)
             body.payload = Raw(text)
             body.payload_types = types_of_event(payload, text)
-        try:
-            return await self._send(name, body, headers)
-        except QuorateError as error:  # Nodes of 0.8.0 call the field unknown.
-            is_too_old = error.code == "feature_level" or "`payload_types`" in str(error)
-            if not (body.payload_types and is_too_old):
-                raise
-        body.payload_types = ""
-        return await self._send(name, body, headers)
-
-    async def _send(self, name: str, body: EventRequest, headers: dict[str, str]) -> SentEvent:
         return await self._request(
             SentEvent, "POST", self._item_path(name), body, headers=headers, may_arrive_late=True
         )

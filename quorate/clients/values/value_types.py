@@ -28,7 +28,7 @@ own workers have written. Otherwise `path` is empty, and the class comes from th
 The types of arguments or of an event may take 16 KiB, and those of a result 256 KiB. A value that
 needs more is refused.
 
-In a run that was stored below feature level 19, a result needs a return annotation to keep its
+In a run that 0.8.0 or an older release stored, a result needs a return annotation to keep its
 types in a later step.
 """
 

@@ -44,7 +44,7 @@ BACKLOG_LOG_SECONDS = 60.0
 OLD_SECONDS = 10.0
 RETRY_SECONDS = 2.0  # For one request. The relay itself retries forever.
 UPGRADE_CHECK_SECONDS = 60.0
-AWAITS_UPGRADE = (  # It is stored in the rows, and later releases find them by it.
+AWAITS_UPGRADE = (  # A relay of 0.9.0 stored this text in rows, which are tried again.
     "An argument needs its Python type, which a cluster stores from feature level 19 on. Run "
     "`quorate cluster upgrade`. The relay tries this job again every minute."
 )
@@ -195,7 +195,7 @@ class Relay:
         rows_max = 1  # It doubles after each batch.
         outage_log = RelayOutageLog(self)
         last_busy_at = loop.time()
-        self._upgrade_check_at = loop.time() + UPGRADE_CHECK_SECONDS  # for those of other relays
+        self._upgrade_check_at = loop.time() + UPGRADE_CHECK_SECONDS
         while not self._is_stopped.is_set() or outcome is not None:
             claim: ClaimedBatch | None = None
             is_takeover_due = loop.time() >= self._takeover_check_at or bool(self._in_flight_batch)
@@ -323,9 +323,6 @@ class Relay:
             for row_id, reason in outcome.refused.items():
                 message = "%r: the cluster refused job %d of the outbox, which is kept there: %s"
                 logger.error(message, self, row_id, reason)
-            if AWAITS_UPGRADE in outcome.refused.values():
-                check_at = asyncio.get_running_loop().time() + UPGRADE_CHECK_SECONDS
-                self._upgrade_check_at = min(self._upgrade_check_at, check_at)
             return outcome
 
     def _log_waiting(self, outcome: Outcome) -> None:
@@ -463,18 +460,12 @@ def _after_refusal(claim: ClaimedBatch, error: QuorateError, is_invalid: bool) -
         return Outcome(claim, {}, ids, no_room=str(error), is_misplaced=True)
     is_forbidden = error.status == FORBIDDEN and not _forbids_queue(str(error), first)
     if len(ids) == 1 and (is_invalid or is_forbidden):
-        return Outcome(claim, {first.id: _reason(error, first)})
+        return Outcome(claim, {first.id: str(error)})
     if error.code == "spans_cells" and len({ordering_key_of(r.job).queue for r in claim.rows}) > 1:
         return Outcome(claim, {}, ids, no_room=str(error))  # Each queue gets its own batches.
     if is_invalid:
         return Outcome(claim, {}, ids, needs_smaller_batch=True)
     return Outcome(claim, {}, ids, no_room=str(error))
-
-
-def _reason(error: QuorateError, row: OutboxRow) -> str:
-    """Returns why a row is refused. Nodes of 0.8.0 call the field of the types unknown."""
-    is_too_old = error.code == "feature_level" or "no field `payload_types`" in str(error)
-    return AWAITS_UPGRADE if is_too_old and '"payload_types":' in row.job else str(error)
 
 
 def _forbids_queue(detail: str, row: OutboxRow) -> bool:
@@ -526,7 +517,7 @@ def _outcome_of(claim: ClaimedBatch, response: BatchAnswer) -> Outcome:
             if item.code == PayloadTooLarge.code:
                 detail = f"{detail.partition(': ')[0]}: {SMALLER}"
             problem = {"code": item.code, "detail": detail, "pointer": pointer}
-            refused[row.id] = _reason(error_from_problem(0, problem), row)
+            refused[row.id] = str(error_from_problem(0, problem))
     retry_ids = [
         row.id
         for row, job_id in zip(claim.rows, response.ids, strict=True)

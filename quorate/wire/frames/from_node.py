@@ -80,8 +80,8 @@ class PublicIds(Struct, array_like=True, tag="public_ids", gc=False):
 
 
 class Speaks(Struct, array_like=True, tag="speaks"):
-    """Lists the capabilities that depend on the cluster's feature level, before the first job that
-    may use them."""
+    """Confirms the capability `types` before the first job. A Python worker of 0.9.0 stores no
+    types without it. Other workers can ignore it."""
 
     capabilities: list[str]
 

@@ -19,7 +19,7 @@ NO_PAYLOAD = b"null"
 EXPLICIT_NULL = b"null "
 SINGLE_ARGUMENT = b"{\t \t"  # this object is the one argument
 NAMED_ARGUMENTS = b"{ \t "  # these are arguments by name
-EVENT_ENVELOPE = b"{  \t"  # a rule or hook has written this object; from level 19 on
+EVENT_ENVELOPE = b"{  \t"  # a rule or hook has written this object
 ARGUMENT_MARKS = (SINGLE_ARGUMENT, NAMED_ARGUMENTS)
 MARK_BYTES = 4
 

@@ -4,8 +4,6 @@ import pytest
 from api_fakes import Api
 from tenants_rig import Tenants
 
-from cluster.api.http.minimal_http import parse_submission_head
-
 OLD_MEANINGS = {"X-Quorate-Strict": "false", "X-Quorate-Meaning": "names-as-written"}
 
 
@@ -62,10 +60,3 @@ async def test_a_rule_that_no_event_can_match_is_refused(api: Api) -> None:
 async def test_the_document_has_no_header_for_a_meaning(api: Api) -> None:
     document = (await api("GET", "/openapi.json")).raw.decode()
     assert not [name for name in OLD_MEANINGS if name in document]
-
-
-async def test_the_header_of_the_sdk_does_not_keep_a_job_off_the_fast_path() -> None:
-    head = b"POST /v1/jobs HTTP/1.1\r\nHost: h\r\nContent-Length: 2"
-    stated = parse_submission_head(head + b"\r\nX-Quorate-Meaning: keys-per-queue,expired-keys")
-    assert stated is not None
-    assert stated == parse_submission_head(head)

@@ -110,15 +110,14 @@ def test_a_checkpoint_records_whether_it_has_types(state: State) -> None:
     typed = b'{"state":"1","$quorate_types":{}}'
     lookalike = b'{"state":{"$quorate_types":1}}'
     tell(state, c.RaiseLevel(LEVEL_19))
-    tell(state, checkpoint_command(LEVEL_19, 1, [(1, 1, typed), (2, 1, lookalike)]))
+    tell(state, checkpoint_command(1, [(1, 1, typed), (2, 1, lookalike)]))
     assert snapshot.load([dump(state)]).tables.checkpoints.with_types == {1}
     tell(state, c.FailJobs(1, [c.JobFailure(1, 1, "E", "m", 0)]))
     assert not state.tables.checkpoints.with_types
     tell(state, c.RetryJobs([1]), c.AssignJobs(1, [1]))
     assert state.tables.checkpoints.with_types == {1}
-    tell(state, checkpoint_command(LEVEL_19, 1, [(1, 2, typed), (1, 2, b"1")]))
+    tell(state, checkpoint_command(1, [(1, 2, typed), (1, 2, b"1")]))
     assert not state.tables.checkpoints.with_types
-    assert not checkpoint_command(LEVEL_19 - 1, 1, [(1, 2, typed)]).with_types
 
 
 def test_the_total_size_of_checkpoints_is_bounded(

@@ -7,7 +7,6 @@ from dataclasses import make_dataclass
 from typing import Any
 
 import pytest
-from msgspec import Raw
 
 from quorate import Scheduler, sensors
 from quorate.deploys.plan import plan_deploy
@@ -46,20 +45,6 @@ async def test_a_plan_warns_of_a_moved_positional_parameter(site: Site) -> None:
     moved = shipping(site, "batch: int = 500, days: int = 30")
     assert await findings(moved) == {"callers:ship": "warning"}
     assert not await findings(shipping(site, "days: int = 30, batch: int = 500"))
-
-
-async def test_a_plan_warns_of_a_payload_that_becomes_a_keyword(site: Site) -> None:
-    def scheduled(payload: Any) -> Scheduler:
-        app = shipping(site, "days=7")
-        app.every("1h", payload=payload)(app.tasks["ship"])
-        return app
-
-    new = scheduled({"days": 30})
-    assert not await findings(new)
-    await site.start(old := scheduled(Raw(b'{"days":30}')))  # as 0.8.0 has stored it
-    assert await findings(new) == {"payload:ship": "warning"}
-    job = await old.client.schedules.trigger("ship")
-    assert (await old.client.jobs.get(job)).payload == {"days": 30}
 
 
 async def test_a_plan_shows_that_a_task_loses_its_time_limit(site: Site) -> None:

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 from first_drafts import FORMS, PLACES, outcome, running
 
-from cluster.machine.base.feature_levels import LEVEL_18
 from quorate import Conflict, Context, NonRetryable, Scheduler, SyncContext, current
 from tests.quorate.durable.shop_releases import open_shop
 
@@ -135,11 +134,6 @@ async def test_a_purge_frees_a_kept_key_and_a_retry_does_not(place: str) -> None
             await app.submit("order", "good", key="cart-7")
         await app.client.dlq.purge(letter.job_id)
         assert await outcome(app, await app.submit("order", "good", key="cart-7")) == "paid"
-
-
-async def test_the_key_stays_below_level_19() -> None:
-    async with running("node", checkout("declined"), feature_level_max=LEVEL_18) as app:
-        assert await try_another_card(app) == "conflict"
 
 
 async def test_the_key_stays_while_the_undo_of_a_call_runs() -> None:

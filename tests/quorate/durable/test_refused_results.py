@@ -11,11 +11,13 @@ from inspect import formatannotation
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any, TypedDict
+from unittest.mock import patch
 
 import pytest
 from attempts import Attempts
 
 from quorate import Context, NonRetryable, Scheduler, StepRefused, SyncContext
+from quorate.application.durable.open_call import OpenCall
 from quorate.deploys.plan import plan_deploy
 from quorate.errors import QuorateError, ReplayDiverged
 from quorate.testing import eager, run_task, survives_interruptions
@@ -159,12 +161,13 @@ async def test_the_stop_names_the_part_that_needs_an_annotation(shop: Shop) -> N
 
 
 async def test_a_job_that_has_stopped_before_the_upgrade_stays_stopped(tmp_path: Path) -> None:
-    """Its types were never saved."""
-    async with open_shop(data=tmp_path, feature_level_max=18) as old:
-        await old.begin(trip(old, Decimal(3)))
-        reason = await stop_reason(old)
+    """Release 0.8.0 has saved only the JSON of its step."""
+    keeps_json = property(lambda _: "json", lambda *_: None)
+    with patch.object(OpenCall, "keeps", keeps_json):
+        async with open_shop(data=tmp_path) as old:
+            await old.begin(trip(old, Decimal(3)))
+            reason = await stop_reason(old)
     async with open_shop(data=tmp_path) as shop:
-        await shop.site.client.upgrade()
         shop.job = shop.site.client.handle(old.job.id)
         await shop.deploy(trip(shop, Decimal(3)))
         assert await stop_reason(shop) == reason

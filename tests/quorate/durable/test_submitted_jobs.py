@@ -83,17 +83,6 @@ async def test_a_tenants_replay_needs_nothing_of_the_job(monkeypatch: pytest.Mon
             assert (await job.job()).output == "ValueError"
 
 
-async def test_the_cluster_must_be_upgraded_first() -> None:
-    async def parent(ctx: Context) -> None:
-        await ctx.submit("child", "simulate")
-
-    async with encrypted_app(feature_level_max=18) as app:
-        task = app.task()(parent)
-        async with Worker(app):
-            with pytest.raises(JobFailed, match="cluster upgrade"):
-                await (await task.submit()).result(60)
-
-
 @pytest.mark.parametrize("end", ["cancel", "deadline", "failure"])
 @simulation()
 async def test_the_job_survives_its_caller(cluster: ObservedCluster, end: str) -> None:

@@ -354,7 +354,7 @@ def test_a_checkpoint_that_the_code_has_changed_gets_new_types() -> None:
 
 @asynccontextmanager
 async def old_worker(app: Scheduler) -> AsyncIterator[None]:
-    """Runs a worker that does not declare the capability, like one of 0.8.0."""
+    """Runs a worker that does not declare the capability, like one in another language."""
     CAPABILITIES.remove(TYPES)
     try:
         async with Worker(app):
@@ -399,28 +399,6 @@ async def test_a_job_that_runs_on_an_old_worker_takes_no_typed_message() -> None
         async with old_worker(app):
             job = await task.submit()
             await asyncio.sleep(1)
-            with pytest.raises(PayloadInvalid, match="worker is too old"):
+            with pytest.raises(PayloadInvalid, match="worker cannot restore types"):
                 await job.send(Decimal(1))
             assert await job.request(Status.PAID) == "'paid'"
-
-
-@pytest.mark.parametrize(
-    ("route", "advice"),
-    [("step", "-> Decimal"), ("state", "cluster upgrade"), ("checkpoint", "str(value)")],
-)
-async def test_types_are_refused_before_the_upgrade_is_complete(route: str, advice: str) -> None:
-    async def order(ctx: Context) -> None:
-        await ctx.run("price", lambda: Decimal(1) if route == "step" else None)
-        if route == "checkpoint":
-            ctx.checkpoint(Decimal(1))
-        await ctx.publish("price", Decimal(1))
-
-    async with encrypted_app(feature_level_max=18) as app:
-        job = await app.task()(order).submit()
-        with pytest.raises(PayloadInvalid, match="Finish the upgrade"):
-            await job.send(Decimal(1))
-        async with Worker(app):
-            await asyncio.sleep(5)
-        stopped = await app.client.jobs.get(job.id)
-    assert stopped.reason == "stopped"
-    assert advice in str(stopped.error_message)

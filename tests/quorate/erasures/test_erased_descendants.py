@@ -508,7 +508,7 @@ def test_a_hook_takes_metadata_from_its_body() -> None:
     add_triggered_job_flags(parser, "hook")
     job = triggered_job_from_args(parser.parse_args(["t", "--metadata-from", "user=customer"]))
     definition = json.encode({"name": job.name, "metadata_from": job.metadata_from})
-    request = triggered_job_request(19, definition, "paid", Raw(b'{"customer": 42}'), "hook:h")
+    request = triggered_job_request(definition, "paid", Raw(b'{"customer": 42}'), "hook:h")
     assert request.metadata == {"user": "42"}
 
 

@@ -1,21 +1,17 @@
 """The payload of an event keeps its standard types for handlers, functions and workflows."""
 
 import asyncio
-import json
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
 from typing import Any, TypedDict
-from unittest.mock import patch
 from uuid import UUID
 
-import msgspec
 import pytest
 from typed_values import PARIS, Box, Colour, exact
 from value_workers import old_worker, samples, serving
 
 from quorate import Client, Context, Scheduler, ValidationError, Worker
-from quorate.clients.resources.workflow_events import Events
 from quorate.testing import local_node, run_task, survives_interruptions
 
 PRICE = Decimal("19.90")
@@ -113,34 +109,6 @@ async def test_a_class_arrives_as_json_with_typed_fields() -> None:
         await asyncio.sleep(1)
         sent = [Box(PRICE), Colour.RED]
         await receivers.check(sent, [{"content": PRICE, "at": PARIS}, "red"])
-
-
-async def test_below_level_19_an_event_arrives_as_json() -> None:
-    app, arrived = Scheduler(name="shop"), []
-
-    @app.on("paid")
-    @app.task()
-    async def book(event, body):
-        arrived.append(body)
-
-    async with serving(app, "stream", feature_level_max=18):
-        await asyncio.sleep(1)
-        await app.client.events.send("paid", INVOICE)
-        await asyncio.sleep(1)
-    assert arrived == [AS_JSON]
-
-
-async def test_a_node_of_the_last_release_gets_the_event_without_types() -> None:
-    app, bodies = Scheduler(name="shop"), []
-
-    async def refuse_types(self: Any, name: str, body: Any, headers: Any) -> Any:
-        bodies.append(json.loads(msgspec.json.encode(body)))
-        if "payload_types" in bodies[-1]:
-            raise ValidationError("there is no field `payload_types`: did you mean payload?")
-
-    with patch.object(Events, "_send", refuse_types):
-        await app.client.events.send("paid", INVOICE)
-    assert bodies[1:] == [{"payload": AS_JSON}]
 
 
 async def test_a_foreign_worker_gets_the_json_at_once() -> None:

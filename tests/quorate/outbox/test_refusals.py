@@ -3,11 +3,8 @@
 import json
 import logging
 from datetime import UTC, datetime, timedelta
-from decimal import Decimal
 from typing import Any
-from unittest.mock import AsyncMock
 
-import msgspec
 import pytest
 from consensus_helpers import until
 
@@ -15,9 +12,9 @@ from quorate import Context, JobFailed, NonRetryable, Scheduler, Worker
 from quorate.cli.command_line import run
 from quorate.contrib.outbox.relay import AWAITS_UPGRADE, text_now
 from quorate.contrib.outbox.row_claims import OutboxRow
+from quorate.contrib.outbox.table import REFUSED
 from quorate.outbox import Relay
 from quorate.testing import eager, local_node, submitted
-from quorate.wire.bulk_operations import BatchAnswer
 
 
 @pytest.mark.counts_work
@@ -95,46 +92,18 @@ async def test_jobs_wait_for_a_full_queue_with_one_line_in_the_log(
 
 
 @pytest.mark.real
-async def test_a_job_with_types_is_submitted_after_the_upgrade(
-    shop: Any, caplog: pytest.LogCaptureFixture, monkeypatch: Any
-) -> None:
-    monkeypatch.setattr("quorate.contrib.outbox.relay.UPGRADE_CHECK_SECONDS", 0.05)
-
-    @shop.app.task()
-    async def pay(amount): ...
-
-    async with local_node(feature_level_max=18) as old, local_node() as upgraded:
-        shop.app.use_nodes(old)
-        await pay.submit(Decimal("2.50"), outbox=shop.database)
-        shop.write(range(2))
-        async with Relay(shop.address, shop.app):
-            await shop.emptied(1)
-            await until(lambda: caplog.text.count("quorate cluster upgrade") > 1)
-        assert await shop.submitted() == [0, 1]
-        shop.app.use_nodes(upgraded)
-        async with Relay(shop.address, shop.app):
-            await shop.emptied()
-        (job,) = [job async for job in shop.app.client.jobs.iterate()]
-        assert (job.payload, job.payload_types) == ("2.50", '["Decimal"]')
-        await shop.app.close()
-
-
-@pytest.mark.real
-async def test_a_node_of_the_last_release_lets_a_job_with_types_await_the_upgrade(
+async def test_a_job_that_was_stored_to_await_an_upgrade_is_submitted(
     served: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    detail = "there is no field `payload_types`: did you mean payload?"
-    answer = {"ids": [None], "errors": [{"index": 0, "code": "validation", "detail": detail}]}
-    submit = AsyncMock(return_value=msgspec.convert(answer, BatchAnswer))
-    monkeypatch.setattr("quorate.contrib.outbox.relay._submit", submit)
-
-    @served.app.task()
-    async def pay(amount): ...
-
-    await pay.submit(Decimal("2.50"), outbox=served.database)
+    monkeypatch.setattr("quorate.contrib.outbox.relay.UPGRADE_CHECK_SECONDS", 0)
+    served.write(range(2))
+    refuse = "UPDATE quorate_outbox SET batch = ?, error = ? WHERE id = ?"
+    served.database.execute(refuse, (REFUSED, "The payload is too large.", 1))
+    served.database.execute(refuse, (REFUSED, AWAITS_UPGRADE, 2))
     served.database.commit()
     async with Relay(served.address, served.app):
-        await until(lambda: served.ask("error") == [(AWAITS_UPGRADE,)])
+        await served.emptied(1)
+    assert await served.submitted() == [1]
 
 
 @pytest.mark.real

@@ -22,7 +22,6 @@ from quorate import (
     JobFailed,
     NonRetryable,
     PayloadInvalid,
-    QuorateError,
     Scheduler,
     ValidationError,
     Worker,
@@ -516,34 +515,6 @@ async def test_a_pool_process_gets_and_returns_types() -> None:
         async with processes.client, Worker(processes, processes=1):
             job = await in_process.submit({7: PARIS})
             assert exact(await job.result(90)) == exact([{7: PARIS}, PRICE])
-
-
-async def test_below_level_19_values_are_treated_as_before() -> None:
-    app = Scheduler(name="shop")
-
-    @app.task()
-    async def price(item=None):
-        return PRICE
-
-    @app.task()
-    async def time() -> datetime:
-        return PARIS
-
-    async with serving(app, "stream", feature_level_max=18):
-        with pytest.raises(QuorateError, match="level 19"):
-            await price.submit(PRICE)
-        with pytest.raises(QuorateError, match="level 19"):
-            await price.submit_many([PRICE] * 20)
-        plain, typed, _ = await asyncio.gather(
-            price.submit(), price.submit(PRICE), price.submit(), return_exceptions=True
-        )
-        assert "parameter's annotation" in str(typed)
-        assert await plain.result() == "19.90"
-        rule = {"event": "e", "job": {"name": "t", "on_failure": price.job({"a": PRICE})}}
-        with pytest.raises(QuorateError, match="level 19"):
-            await app.client.transport.json("PUT", "/v1/rules/r", rule)
-        with pytest.raises(JobFailed, match="instead of its time zone"):
-            await (await time.submit()).result()
 
 
 async def test_the_helpers_for_unit_tests_keep_types() -> None:

@@ -10,6 +10,7 @@ import pytest
 from typed_values import PARIS, exact
 from value_workers import as_result, old_worker, samples, serving
 
+from cluster.services.workflows import validate_and_plan_steps
 from quorate import (
     Batch,
     Client,
@@ -196,9 +197,16 @@ async def test_random_values_pass_through_items_lists_and_steps(is_encrypted: bo
             assert exact(await result_of(flow)) == exact(as_result([values, values]))
 
 
-async def test_below_level_19_a_result_that_needs_types_stops_its_job() -> None:
+async def test_in_a_run_of_an_earlier_release_a_result_that_needs_types_stops_its_job(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def without_type_texts(plans: Any) -> Any:
+        yield
+        return plans
+
+    monkeypatch.setattr(validate_and_plan_steps, "with_type_texts", without_type_texts)
     app, give, take, got = shop()
-    async with serving(app, "stream", feature_level_max=18):
+    async with serving(app, "stream"):
         await result_of(app.chain(give.job(2), take))
         with pytest.raises(TimeoutError, match="it has stopped"):
             await result_of(app.chain(give.job(6), take))

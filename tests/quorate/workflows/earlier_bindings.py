@@ -5,7 +5,7 @@ from typing import Any
 from quorate import Scheduler
 
 # What 0.8.0 declares for this code.
-STEPS_OF_LAST_RELEASE: list[dict[str, Any]] = [
+STEPS_OF_0_8: list[dict[str, Any]] = [
     {"id": "rate", "name": "etl.rate"},
     {"id": "go", "after": ["rate"], "wait_for": {"event": "go"}},
     {"id": "prices", "name": "etl.prices", "after": ["go"], "payload": None},

@@ -17,7 +17,7 @@ from cluster.machine.stored.workflows.rows import StepPlan
 from cluster.services.workflows.rebuild_submit_request import rebuild_request
 from cluster.services.workflows.validate_and_plan_steps import build_step_plans
 from cluster.settings import Settings
-from quorate import EndedJob, NonRetryable, QuorateError, Scheduler, Worker
+from quorate import EndedJob, NonRetryable, Scheduler, Worker
 from quorate.errors import Conflict, TaskDefinitionError, ValidationError
 from quorate.testing import eager, simulated
 from quorate.wire.workflows import WorkflowRequest
@@ -206,12 +206,6 @@ async def test_over_http(cluster: ObservedCluster) -> None:
     ):
         with pytest.raises(ValidationError):
             await workflows.submit("bad", steps)
-
-
-async def test_the_cluster_must_be_upgraded_first() -> None:
-    async with encrypted_app(feature_level_max=18) as app:
-        with pytest.raises(QuorateError, match="cluster upgrade"):
-            await app.client.workflows.submit("early", [WORK, HANDLER])
 
 
 def test_the_kit_runs_an_existing_task_as_the_handler() -> None:

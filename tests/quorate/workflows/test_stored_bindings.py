@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec import Raw, json
 
-from quorate import Conflict, Scheduler, Worker
+from quorate import Conflict, Scheduler
 from quorate.application.manifest import manifest_of
 from quorate.application.workflow_functions import Flow
 from quorate.clients.resources.workflows import Run
@@ -16,16 +16,16 @@ from quorate.deploys.plan import plan_deploy
 from quorate.testing import local_node
 from quorate.wire.applications import AnnounceRequest
 from tests.quorate.application_site import Site, site
-from tests.quorate.workflows.earlier_bindings import STEPS_OF_LAST_RELEASE, declare
+from tests.quorate.workflows.earlier_bindings import STEPS_OF_0_8, declare
 
 __all__ = ["site"]  # a fixture
 
 
-async def announce_last_release(site: Site) -> None:
+async def announce_as_0_8(site: Site) -> None:
     app = site.app()
     declare(app)
     manifest = manifest_of(app, "old")
-    definition = {"name": "etl", "steps": STEPS_OF_LAST_RELEASE}
+    definition = {"name": "etl", "steps": STEPS_OF_0_8}
     manifest.workflows["etl"].definition = Raw(json.encode(definition))
     await site.client.apps._announce("shop", AnnounceRequest(manifest))
 
@@ -33,8 +33,8 @@ async def announce_last_release(site: Site) -> None:
 @pytest.mark.parametrize("is_announced", [True, False])
 async def test_a_stored_run_continues_with_its_bindings(site: Site, is_announced: bool) -> None:
     if is_announced:
-        await announce_last_release(site)
-    first, *others = STEPS_OF_LAST_RELEASE
+        await announce_as_0_8(site)
+    first, *others = STEPS_OF_0_8
     stored = await site.client.workflows.submit("etl", [{**first, "payload": 2}, *others])
     old = Run(site.client.workflows, stored.id)
     await old.mark("rate", output=2)
@@ -51,8 +51,8 @@ async def test_a_stored_run_continues_with_its_bindings(site: Site, is_announced
 
 
 async def test_the_plan_names_the_steps_whose_bindings_change(site: Site) -> None:
-    await announce_last_release(site)
-    await site.client.workflows.submit("etl", STEPS_OF_LAST_RELEASE)
+    await announce_as_0_8(site)
+    await site.client.workflows.submit("etl", STEPS_OF_0_8)
     flow = declare(site.app())
     plan = await plan_deploy(flow._app, site.client, release="new")
     assert [each.id for each in plan.findings] == ["bindings:etl"] * 2
@@ -195,56 +195,18 @@ async def test_a_run_waits_for_code_whose_sources_have_its_types(site: Site) -> 
     assert site.ran == [(Decimal("1.5"), "€")]
 
 
-@pytest.mark.parametrize("level", [18, 19])
-async def test_the_feature_level_decides_what_a_lone_body_gets(level: int) -> None:
-    async with local_node(feature_level_max=level) as url, AsyncExitStack() as stack:
-        site = Site(url, stack)
-        flow = cleanup(site, "old")
+async def test_a_lone_body_gets_the_payload_of_the_event(site: Site) -> None:
+    app = site.app()
 
-        @flow.task
-        async def list_again(find, folder="/"): ...
+    @app.on("paid")
+    @app.task
+    async def book(body):
+        site.ran.append(body)
 
-        @flow._app.on("paid")
-        @flow._app.task
-        async def book(body):
-            site.ran.append(body)
-
-        notes = " ".join((await plan_deploy(flow._app, site.client)).notes)
-        assert ("`body` of task book" in notes) == (level == 18)
-        assert ("`folder` of step list_again" in notes) == (level == 18)
-        worker = await site.start(flow._app)
-        await site.client.events.send("paid", 5)
-        await asyncio.sleep(1)
-        await site.stop(worker)
-        assert site.ran == [5 if level == 19 else {"event": "paid", "body": 5}]
-
-
-class WorkerOfLastRelease(Worker):
-    """Like a worker of 0.8.0, it does not report its Python."""
-
-    def _own_labels(self) -> dict[str, str]:
-        return {}
-
-
-async def test_the_plan_has_its_notes_while_the_application_has_an_old_worker(site: Site) -> None:
-    flow = cleanup(site, "old")
-
-    @flow.task
-    async def list_again(find, folder="/"): ...
-
-    async def has_note() -> bool:
-        notes = (await plan_deploy(flow._app, site.client)).notes
-        return "`folder` of step list_again" in " ".join(notes)
-
-    other = site.app("other")
-    site.task(other, "count", "count")
-    await site.start(other, WorkerOfLastRelease)
-    await site.start(flow._app)
-    assert not await has_note()
-    old = await site.start(flow._app, WorkerOfLastRelease)
-    assert await has_note()
-    await site.stop(old)
-    assert not await has_note()
+    await site.start(app)
+    await site.client.events.send("paid", 5)
+    await asyncio.sleep(1)
+    assert site.ran == [5]
 
 
 async def test_a_stored_run_enters_an_included_workflow_without_a_note(site: Site) -> None:

@@ -1,9 +1,6 @@
 """Who may submit with `on_conflict="cancel_previous"`, and whose jobs that cancels."""
 
-from pathlib import Path
-
-import pytest
-from api_fakes import Api, serving
+from api_fakes import Api
 from tenants_rig import Tenants
 
 JOB = {"name": "t", "unique_key": "k", "on_conflict": "cancel_previous"}
@@ -29,18 +26,3 @@ async def test_it_cannot_be_combined_with_dependencies(api: Api) -> None:
     first = (await api("POST", "/v1/jobs", JOB)).json["job_id"]
     assert (await api("POST", "/v1/jobs", JOB | {"depends_on": [first]})).code == "validation"
     assert (await api.get(f"/v1/jobs/{first}"))["status"] == "pending"
-
-
-@pytest.mark.parametrize(
-    ("method", "path", "body"),
-    [
-        ("POST", "/v1/jobs", JOB),
-        ("POST", "/v1/jobs", JOB | {"locks": ["db"]}),
-        ("POST", "/v1/jobs/batch", [JOB]),
-        ("PUT", "/v1/templates/t", {"job": JOB}),
-    ],
-)
-async def test_it_needs_level_19(tmp_path: Path, method: str, path: str, body: object) -> None:
-    async with serving(tmp_path, feature_level_max=18) as api:
-        assert "feature_level" in str((await api(method, path, body)).json)
-        assert (await api.get("/v1/jobs"))["items"] == []

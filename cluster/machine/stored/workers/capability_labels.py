@@ -46,8 +46,6 @@ REQUIRED = {
     ),
 }
 HIDDEN = (
-    "quorate.awaited",  # Workers up to 0.8.0 send these two, which nothing reads.
-    "quorate.turns",
     CELERY_LABEL,
     TYPES_LABEL,
     RESIZE_LABEL,
