@@ -40,7 +40,8 @@ async def test_the_data_folders_open_and_continue(name: str, ending: str, tmp_pa
     facts = unpack(name, ending, tmp_path)
     with shortly_after(facts):
         async with running(facts, tmp_path) as cluster:
-            assert await changed_answers(cluster, facts.answers) == []
+            is_expected = partial(is_due_to_level, facts)
+            assert await changed_answers(cluster, facts.answers, is_expected) == []
             await assert_work_continues(cluster)
 
 
@@ -74,8 +75,18 @@ async def test_the_last_releases_work_continues_at_the_new_level(
             await assert_work_continues(cluster, HIGHEST_LEVEL)
 
 
+def is_due_to_level(facts: Facts, change: Change) -> bool:
+    """From level 19 on, a called job runs under the locks of its caller."""
+    if facts.level != shop.RETAINED_LOCKS_FROM:
+        return False
+    (called,) = (job for job in facts.answers["/v1/jobs"]["items"] if job["name"] == "notify")
+    return (change.place, change.new) == (f"/v1/jobs/{called['id']}/steps.holds", True)
+
+
 def is_due_to_restore(facts: Facts, change: Change) -> bool:
     """A restore takes running jobs from their workers, and advances the versions of schedules."""
+    if is_due_to_level(facts, change):
+        return True
     if change.place.startswith("/v1/schedules"):
         return change.field == "version" and change.new > change.old
     running_ids = [facts.jobs.get(label) for label in ("running", "cut off")]

@@ -44,10 +44,8 @@ BACKLOG_LOG_SECONDS = 60.0
 OLD_SECONDS = 10.0
 RETRY_SECONDS = 2.0  # For one request. The relay itself retries forever.
 UPGRADE_CHECK_SECONDS = 60.0
-AWAITS_UPGRADE = (  # A relay of 0.9.0 stored this text in rows, which are tried again.
-    "An argument needs its Python type, which a cluster stores from feature level 19 on. Run "
-    "`quorate cluster upgrade`. The relay tries this job again every minute."
-)
+# A relay of 0.9.0 has refused rows with an error that starts like this, and promised to retry them.
+AWAITS_UPGRADE = "An argument needs its Python type, which a cluster stores from"
 LAST_SECONDS = 3.0  # For the batch in flight when the relay is stopped.
 CLOSE_SECONDS = 1.0  # after that, the thread closes a silent connection by itself
 TROUBLE_PAUSE_MIN_SECONDS, TROUBLE_PAUSE_MAX_SECONDS = 0.1, 5.0

@@ -394,13 +394,13 @@ class RowClaimer:
                 f"WHERE {IS_REFUSED}{id_filter}"
             )
 
-    def retry_refused_for(self, reason: str) -> None:
-        """Like `retry`, for the rows that were refused for this reason."""
+    def retry_refused_for(self, reason_start: str) -> None:
+        """Like `retry`, for the rows whose reason starts with this text."""
         with self._connection.transaction():
             self._execute(
                 f"UPDATE {TABLE} SET batch = '', claimed_at = NULL, error = NULL "
-                f"WHERE {IS_REFUSED} AND error = {self._dialect.mark}",
-                reason,
+                f"WHERE {IS_REFUSED} AND error LIKE {self._dialect.mark}",
+                f"{reason_start}%",
             )
 
     # -- outcomes --------------------------------------------------------------------------------

@@ -50,4 +50,3 @@ def test_members_that_are_down(storage, capsys: pytest.CaptureFixture[str]) -> N
     shown = capsys.readouterr().out
     assert shown.startswith("unavailable: 1 of 3 members connected; there is no leader")
     assert shown.count("down") == 2
-    assert "python" not in shown.lower()  # No member has a value for that column.

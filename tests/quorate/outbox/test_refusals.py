@@ -10,7 +10,7 @@ from consensus_helpers import until
 
 from quorate import Context, JobFailed, NonRetryable, Scheduler, Worker
 from quorate.cli.command_line import run
-from quorate.contrib.outbox.relay import AWAITS_UPGRADE, text_now
+from quorate.contrib.outbox.relay import text_now
 from quorate.contrib.outbox.row_claims import OutboxRow
 from quorate.contrib.outbox.table import REFUSED
 from quorate.outbox import Relay
@@ -96,10 +96,14 @@ async def test_a_job_that_was_stored_to_await_an_upgrade_is_submitted(
     served: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.contrib.outbox.relay.UPGRADE_CHECK_SECONDS", 0)
+    error_of_0_9 = (
+        "An argument needs its Python type, which a cluster stores from feature level 19 on. Run "
+        "`quorate cluster upgrade`. The relay tries this job again every minute."
+    )
     served.write(range(2))
     refuse = "UPDATE quorate_outbox SET batch = ?, error = ? WHERE id = ?"
     served.database.execute(refuse, (REFUSED, "The payload is too large.", 1))
-    served.database.execute(refuse, (REFUSED, AWAITS_UPGRADE, 2))
+    served.database.execute(refuse, (REFUSED, error_of_0_9, 2))
     served.database.commit()
     async with Relay(served.address, served.app):
         await served.emptied(1)

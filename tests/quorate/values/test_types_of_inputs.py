@@ -209,7 +209,7 @@ async def test_in_a_run_of_an_earlier_release_a_result_that_needs_types_stops_it
     async with serving(app, "stream"):
         await result_of(app.chain(give.job(2), take))
         with pytest.raises(TimeoutError, match="it has stopped"):
-            await result_of(app.chain(give.job(6), take))
+            await (await app.chain(give.job(6), take).submit()).result(10)
     assert got == ["plain"]
 
 
