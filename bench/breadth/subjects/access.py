@@ -17,7 +17,6 @@ from bench.breadth.workload import Interface, Run, Setup, workload
 from quorate.wire.oidc_issuers import Grant, SignOn
 
 # The release with bearer tokens has also added this method, and no Python name for tokens.
-NEEDS = "clients.resources.jobs.Jobs.export"
 
 
 @asynccontextmanager
@@ -68,21 +67,14 @@ async def _submit_with(run: Run, http: Http, tokens: list[str]) -> None:
     await expect_doubles(http.sdk, run.count, tag=run.token)
 
 
-@workload(
-    "access.token",
-    "job",
-    {1: 300, 300: 200},
-    [Interface.HTTP],
-    also_on=[Setup.THREE_NODES],
-    needs=NEEDS,
-)
+@workload("access.token", "job", {1: 300, 300: 200}, [Interface.HTTP], also_on=[Setup.THREE_NODES])
 async def one_token(run: Run, http: Http) -> None:
     """The large token is too long for a fast connection."""
     async with _issuer(run, http.sdk) as sign:
         await _submit_with(run, http, [sign(0)] * run.count)
 
 
-@workload("access.new_token", "job", {1: 200, 300: 150}, [Interface.HTTP], needs=NEEDS)
+@workload("access.new_token", "job", {1: 200, 300: 150}, [Interface.HTTP])
 async def new_tokens(run: Run, http: Http) -> None:
     """Each request has another token, whose signature the node must verify."""
     async with _issuer(run, http.sdk) as sign:

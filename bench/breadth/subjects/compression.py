@@ -7,10 +7,8 @@ from bench.breadth.application import double
 from bench.breadth.interfaces import Http
 from bench.breadth.workload import Interface, Run, expect, workload
 
-NEEDS = "clients.resources.jobs.Jobs.export"  # It came in the same release.
 
-
-@workload("compression.batch", "job", {10: 50, 2000: 2}, [Interface.HTTP], needs=NEEDS)
+@workload("compression.batch", "job", {10: 50, 2000: 2}, [Interface.HTTP])
 async def compressed_batch(run: Run, http: Http) -> None:
     jobs = [{"name": "double", "payload": number} for number in range(run.size)]
     body = gzip.compress(json.dumps(jobs).encode())
@@ -23,7 +21,7 @@ async def compressed_batch(run: Run, http: Http) -> None:
     expect([len(json.loads(answer)["ids"]) for answer in answers], [run.size] * run.count)
 
 
-@workload("compression.list", "job", {100: 20, 500: 5}, [Interface.HTTP], needs=NEEDS)
+@workload("compression.list", "job", {100: 20, 500: 5}, [Interface.HTTP])
 async def compressed_list(run: Run, http: Http) -> None:
     await http.sdk.submit_many(double, range(run.size), tags=[run.token])
     await http.sdk.drain()

@@ -8,8 +8,6 @@ from bench.breadth.interfaces import Sdk
 from bench.breadth.workload import ASYNC_AND_KIT, SDK, Run, Setup, expect, workload
 from quorate import Context, Retry, SyncContext, Task
 
-NEEDS_REPEATS = "JobView.output_types"  # It came together with repeated names.
-
 
 async def same(number: int) -> int:
     return number
@@ -77,9 +75,8 @@ def _declare(
     task: Task[int],
     counts: Mapping[int, int],
     also_on: Sequence[Setup] = (),
-    needs: str = "",
 ) -> None:
-    @workload(f"functions.{name}", unit, counts, ASYNC_AND_KIT, also_on=also_on, needs=needs)
+    @workload(f"functions.{name}", unit, counts, ASYNC_AND_KIT, also_on=also_on)
     async def function(run: Run, sdk: Sdk) -> None:
         with run.timed(run.count * run.size):
             sums = [await sdk.result(task, run.size) for _ in range(run.count)]
@@ -89,15 +86,15 @@ def _declare(
 _declare("steps", "step", many_steps, {2: 30, 200: 1}, [Setup.THREE_NODES, Setup.CELLS])
 _declare("blocking-steps", "step", blocking_steps, {2: 30, 200: 1})
 _declare("undo", "step", steps_with_undo, {2: 30, 200: 1})
-_declare("step-backoff", "step", steps_with_backoff, {2: 30, 200: 1}, needs=NEEDS_REPEATS)
+_declare("step-backoff", "step", steps_with_backoff, {2: 30, 200: 1})
 _declare("call", "call", calls, {2: 20, 60: 1}, [Setup.THREE_NODES])
 _declare("parallel-calls", "call", parallel_calls, {2: 20, 200: 1})
-_declare("submit", "job", submissions, {2: 20, 60: 1}, needs="Context.submit")
+_declare("submit", "job", submissions, {2: 20, 60: 1})
 _declare("sleep", "sleep", sleeps, {2: 20, 50: 1})
 
 
-def _declare_arguments(name: str, *, is_repeated: bool, needs: str = "") -> None:
-    @workload(f"functions.{name}", "step", {15: 200, 300: 100}, needs=needs)
+def _declare_arguments(name: str, *, is_repeated: bool) -> None:
+    @workload(f"functions.{name}", "step", {15: 200, 300: 100})
     async def function(run: Run, sdk: Sdk) -> None:
         """The size is the number of dicts in each step's argument."""
         with run.timed(run.count):
@@ -106,7 +103,7 @@ def _declare_arguments(name: str, *, is_repeated: bool, needs: str = "") -> None
 
 
 _declare_arguments("step-arguments", is_repeated=False)
-_declare_arguments("repeated-name", is_repeated=True, needs=NEEDS_REPEATS)
+_declare_arguments("repeated-name", is_repeated=True)
 
 
 @app.task()

@@ -100,9 +100,7 @@ async def debounce(run: Run, sdk: Sdk) -> None:
     await sdk(jobs[0].cancel())
 
 
-@workload(
-    "jobs.cancel-previous", "submission", {100: 150, 100_000: 40}, SDK, needs="Context.metadata"
-)
+@workload("jobs.cancel-previous", "submission", {100: 150, 100_000: 40}, SDK)
 async def cancel_previous(run: Run, sdk: Sdk) -> None:
     shared = {"key": run.token, "on_conflict": "cancel_previous"}
     text = "x" * run.size
@@ -194,7 +192,7 @@ async def metadata_entries(ctx: Context) -> int:
     return len(await ctx.metadata())
 
 
-@workload("jobs.read-metadata", "job", {1: 80, 30: 80}, ASYNC_AND_KIT, needs="Context.metadata")
+@workload("jobs.read-metadata", "job", {1: 80, 30: 80}, ASYNC_AND_KIT)
 async def read_metadata(run: Run, sdk: Sdk) -> None:
     metadata = {f"name{number}": "x" * 100 for number in range(run.size)}
     with run.timed(run.count):

@@ -90,7 +90,7 @@ async def windowed_double(number: int) -> int:
     return 2 * number
 
 
-@workload("limits.windows", "job", COUNTS, needs="Context.metadata")
+@workload("limits.windows", "job", COUNTS)
 async def windows(run: Run, sdk: Sdk) -> None:
     always = ["06:00-22:00", "22:00-06:00"]
     await sdk.client.queues.change("windowed", windows=always, timezone="Europe/Berlin")
@@ -103,7 +103,7 @@ async def charged_double(number: int, ctx: Context) -> int:
     return 2 * number
 
 
-@workload("limits.budget", "job", COUNTS, also_on=[Setup.THREE_NODES], needs="BudgetSpent")
+@workload("limits.budget", "job", COUNTS, also_on=[Setup.THREE_NODES])
 async def budget(run: Run, sdk: Sdk) -> None:
     await sdk.client.limits.set("plan", budget=f"{NEVER_REACHED}/month")
     options = {"keys": {"plan": run.token}, "costs": {"plan": 10}}

@@ -118,14 +118,7 @@ async def _finish_logging_jobs(run: Run, sdk: Sdk) -> None:
     await sdk.drain()
 
 
-@workload(
-    "operations.search_logs",
-    "job",
-    {10: 60, 5000: 1},
-    SDK,
-    also_on=[Setup.CELLS],
-    needs="clients.resources.jobs.Jobs.search",
-)
+@workload("operations.search_logs", "job", {10: 60, 5000: 1}, SDK, also_on=[Setup.CELLS])
 async def search_logs(run: Run, sdk: Sdk) -> None:
     """The size is the number of scanned jobs, of which one matches."""
     await _finish_logging_jobs(run, sdk)
@@ -135,14 +128,7 @@ async def search_logs(run: Run, sdk: Sdk) -> None:
     expect([len(jobs) for jobs in lists], [1] * run.count)
 
 
-@workload(
-    "operations.export",
-    "job",
-    {10: 30, 5000: 1},
-    SDK,
-    also_on=[Setup.CELLS],
-    needs="clients.resources.jobs.Jobs.export",
-)
+@workload("operations.export", "job", {10: 30, 5000: 1}, SDK, also_on=[Setup.CELLS])
 async def export(run: Run, sdk: Sdk) -> None:
     since = datetime.now(UTC)
     await _finish_logging_jobs(run, sdk)

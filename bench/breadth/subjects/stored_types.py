@@ -12,7 +12,6 @@ from quorate import Context
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 COUNTS = {1: 50, 500: 8}
-NEEDS_TYPES = "JobView.output_types"
 
 
 def make_lines(count: int, is_typed: bool) -> Any:
@@ -82,9 +81,8 @@ async def between_steps(run: Run, sdk: Sdk, is_typed: bool) -> Any:
 
 def _declare(place: str, send: Any, *, is_typed: bool) -> None:
     feature = f"types.{place}" if is_typed else f"types.plain-{place}"
-    is_new = is_typed or place == "workflow"  # A run's second argument came with the types.
 
-    @workload(feature, "value", COUNTS, needs=NEEDS_TYPES if is_new else "")
+    @workload(feature, "value", COUNTS)
     async def values(run: Run, sdk: Sdk) -> None:
         with run.timed(run.count):
             prices = [await send(run, sdk, is_typed) for _ in range(run.count)]

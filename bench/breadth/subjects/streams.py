@@ -6,7 +6,6 @@ from bench.breadth.workload import SDK, Interface, Run, Setup, expect, workload
 from quorate import Context
 
 COUNTS = {10: 30, 3000: 2}
-NEEDS_STREAMING = "Context.streaming"  # It came together with `stream(after=...)`.
 
 
 @app.task()
@@ -44,7 +43,7 @@ async def pieces_over_http(run: Run, http: Http) -> None:
     expect([stream.count(b"event: piece") for stream in streams], [run.size] * run.count)
 
 
-@workload("streams.called", "piece", COUNTS, (*SDK, Interface.KIT), needs=NEEDS_STREAMING)
+@workload("streams.called", "piece", COUNTS, (*SDK, Interface.KIT))
 async def called(run: Run, sdk: Sdk) -> None:
     read = []
     with run.timed(run.count * run.size):
@@ -54,7 +53,7 @@ async def called(run: Run, sdk: Sdk) -> None:
     expect(read, list(range(run.size)) * run.count)
 
 
-@workload("streams.resumed", "resumption", {10: 80, 3000: 40}, needs=NEEDS_STREAMING)
+@workload("streams.resumed", "resumption", {10: 80, 3000: 40})
 async def resumed(run: Run, sdk: Sdk) -> None:
     """A reader resumes the stream before its last five pieces."""
     job = await sdk.submit(send_pieces, run.size)
@@ -76,7 +75,7 @@ async def draft_and_review(count: int, ctx: Context) -> None:
 
 
 # `until` came together with `ctx.submit`.
-@workload("streams.until", "piece", COUNTS, (*SDK, Interface.KIT), needs="Context.submit")
+@workload("streams.until", "piece", COUNTS, (*SDK, Interface.KIT))
 async def until_step(run: Run, sdk: Sdk) -> None:
     read = []
     with run.timed(run.count * run.size):

@@ -5,8 +5,6 @@ from bench.breadth.interfaces import Sdk
 from bench.breadth.workload import SDK, SDK_AND_KIT, Run, expect, workload
 from quorate import Context
 
-NEEDS = "JobView.progress_timeout_seconds"  # It came together with the other two features.
-
 
 @app.task()
 async def watched_progress(count: int, ctx: Context) -> int:
@@ -25,7 +23,7 @@ async def _one() -> int:
     return 1
 
 
-@workload("workers.progress-timeout", "job", {1: 100, 10_000: 5}, SDK_AND_KIT, needs=NEEDS)
+@workload("workers.progress-timeout", "job", {1: 100, 10_000: 5}, SDK_AND_KIT)
 async def progress_timeout(run: Run, sdk: Sdk) -> None:
     """The size is the number of progress reports."""
     with run.timed(run.count):
@@ -36,14 +34,14 @@ async def progress_timeout(run: Run, sdk: Sdk) -> None:
     expect(results, [run.size] * run.count)
 
 
-@workload("workers.watched-steps", "step", {2: 40, 200: 2}, needs=NEEDS)
+@workload("workers.watched-steps", "step", {2: 40, 200: 2})
 async def steps_with_progress_timeout(run: Run, sdk: Sdk) -> None:
     with run.timed(run.count * run.size):
         results = [await sdk.result(watched_steps, run.size) for _ in range(run.count)]
     expect(results, [run.size] * run.count)
 
 
-@workload("workers.resize", "call", {1: 100, 10_000: 100}, SDK, needs=NEEDS)
+@workload("workers.resize", "call", {1: 100, 10_000: 100}, SDK)
 async def resize(run: Run, sdk: Sdk) -> None:
     """The size is the number of slots. Every second call restores the worker's own number."""
     workers = sdk.client.workers
@@ -54,7 +52,7 @@ async def resize(run: Run, sdk: Sdk) -> None:
     expect([view.slots for view in views], sizes)
 
 
-@workload("workers.job-usage", "job", {1: 20, 50: 1}, needs=NEEDS)
+@workload("workers.job-usage", "job", {1: 20, 50: 1})
 async def job_usage(run: Run, sdk: Sdk) -> None:
     """The size is the number of commands that are submitted together."""
     client, views = sdk.client, []

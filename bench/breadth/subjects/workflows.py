@@ -5,8 +5,6 @@ from bench.breadth.interfaces import Cli, Http, Sdk
 from bench.breadth.workload import SDK_AND_KIT, Interface, Run, Setup, expect, workload
 from quorate import EndedJob, NonRetryable, Results
 
-NEEDS_LISTS = "JobView.output_types"  # It came together with the list as a result.
-NEEDS_HANDLER = "Context.submit"  # It came together with `on_failure` of workflows.
 RESULT_CHARACTERS = 50_000  # just below the default limit of an output
 
 flow = app.workflow("fan-out")
@@ -109,7 +107,7 @@ async def large_fan_in(run: Run, sdk: Sdk) -> None:
 
 
 def _declare_final_list(feature: str, width: int, counts: dict[int, int]) -> None:
-    @workload(feature, "item", counts, needs=NEEDS_LISTS)
+    @workload(feature, "item", counts)
     async def final_list(run: Run, sdk: Sdk) -> None:
         """The workflow ends with a fan-out, so its result is the list of the items' results."""
         with run.timed(run.count * run.size):
@@ -130,7 +128,7 @@ async def show(run: Run, cli: Cli) -> None:
     expect([view["status"] for (view,) in views], ["completed"] * run.count)
 
 
-@workload("workflows.failure-handler", "step", {2: 20, 50: 2}, SDK_AND_KIT, needs=NEEDS_HANDLER)
+@workload("workflows.failure-handler", "step", {2: 20, 50: 2}, SDK_AND_KIT)
 async def failure_handler(run: Run, sdk: Sdk) -> None:
     """All steps fail, and the handler counts them."""
     failing = app.workflow(f"failing-{run.token}")
