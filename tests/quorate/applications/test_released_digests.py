@@ -24,11 +24,9 @@ from tests.quorate.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
 
-LATEST = "0.8.0 on Python 3.15"
+LATEST = "0.9.0 on Python 3.15"
 LINES = Path(__file__).with_name("released_contracts.jsonl").read_text().splitlines()
 RECORDED = {(each["annotation"], each["release"]): each for each in map(json.loads, LINES)}
-# 0.8.0 has not seen the classes behind these type variables and this recursive alias.
-WITH_MORE_SHAPES = ("UserOk", "UserOk | Err", "Many[User]", "pydantic.JsonValue")
 
 
 def task_of(declaration: dict[str, Any]) -> DeclaredTaskRequest:
@@ -40,10 +38,19 @@ def test_an_annotation_keeps_its_digests(annotation: str) -> None:
     ours = released.declaration_of(annotation)
     theirs = RECORDED[annotation, LATEST]
     assert Contract.parse(ours["job"]).agrees_with(Contract.parse(theirs["job"]))
+    assert (ours["job"], ours["task"]) == (theirs["job"], theirs["task"])
+
+
+@pytest.mark.parametrize(
+    "key", [key for key in RECORDED if key[1] == "0.8.0 on Python 3.15"], ids=", ".join
+)
+def test_an_annotation_agrees_with_fewer_recorded_shapes(key: tuple[str, str]) -> None:
+    """0.8.0 has not seen the classes behind some type variables and recursive aliases."""
+    ours = released.declaration_of(key[0])
+    theirs = RECORDED[key]
+    assert Contract.parse(ours["job"]).agrees_with(Contract.parse(theirs["job"]))
     for part in ("parameters", "result"):
         assert ours["task"][part] == theirs["task"][part]
-    if annotation not in WITH_MORE_SHAPES:
-        assert (ours["job"], ours["task"]) == (theirs["job"], theirs["task"])
 
 
 @pytest.mark.parametrize("key", [key for key in RECORDED if key[1] != LATEST], ids=", ".join)
