@@ -81,6 +81,12 @@ class Parts(LinkParts):
         self.runner.start([Assignment(*KEY, "work", max_retries=3)])
 
 
+@pytest.fixture(autouse=True)
+def without_polls_for_news(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The canned node would give that poll the replies that are meant for the polls for jobs."""
+    monkeypatch.setattr(PollLink, "_poll_for_news", lambda _: asyncio.Event().wait())
+
+
 @pytest.fixture
 async def parts(canned: CannedNode) -> AsyncIterator[Parts]:
     canned.on(REGISTER, *({"worker_id": name, "ttl_seconds": 9} for name in ("w1", "w2")))
