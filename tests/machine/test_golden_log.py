@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 import sys
+from collections import OrderedDict
 from collections.abc import Iterator
 from itertools import islice
 from typing import get_args
@@ -52,13 +53,19 @@ def test_a_golden_log_replays_to_the_same_digests_and_states(name: str) -> None:
     assert next(entries, None) is None
 
 
-def test_a_state_of_an_old_level_is_raised_alike_from_its_log_and_from_its_snapshot() -> None:
+@pytest.mark.parametrize("level", [LEVEL_18, OLDEST_SERVED_LEVEL])
+def test_a_state_of_an_old_level_is_raised_alike_from_its_log_and_from_its_snapshot(
+    level: int,
+) -> None:
     """A node may write a snapshot before the first leader has raised the level."""
     for entries in runs_of("old-branches"):
         state = replay(entries)
         replicas = state, reloaded(state)
         for each in replicas:
-            tell(each, c.RaiseLevel(OLDEST_SERVED_LEVEL))
+            tell(each, c.RaiseLevel(level))
+            if level >= LEVEL_19:  # Older snapshots lack the order in which limiters are pruned.
+                limiters = each.tables.starts
+                limiters._debts = OrderedDict(sorted(limiters._debts.items()))
         assert dump(replicas[0]) == dump(replicas[1])
 
 

@@ -7,18 +7,25 @@ import asyncio
 from pathlib import Path
 
 from quorate import Scheduler, Worker
-from tests.stored_data.archive import changed_answers, running, shortly_after, unpack
+from tests.stored_data.archive import Change, changed_answers, running, shortly_after, unpack
 from tests.stored_data.programs import Ledger, by_hand
+
+
+def is_due_to_types(change: Change) -> bool:
+    """The leader stores a scheduled workflow once more, so that its steps get the types of their
+    inputs."""
+    is_schedule = change.place.startswith("/v1/schedules")
+    return is_schedule and (change.field, change.old, change.new) == ("version", 1, 2)
 
 
 async def test_the_journal_replays_to_the_same_runs_and_jobs(tmp_path: Path) -> None:
     facts = unpack("by-hand", "killed", tmp_path)
     with shortly_after(facts):
         async with running(facts, tmp_path) as cluster:
-            assert await changed_answers(cluster, facts.answers) == []
+            assert await changed_answers(cluster, facts.answers, is_due_to_types) == []
             await cluster.raise_level()
         async with running(facts, tmp_path) as cluster:  # The earlier entries keep their rules.
-            assert await changed_answers(cluster, facts.answers) == []
+            assert await changed_answers(cluster, facts.answers, is_due_to_types) == []
 
 
 async def test_a_cancelled_payout_stays_cancelled_and_a_late_date_continues(tmp_path: Path) -> None:

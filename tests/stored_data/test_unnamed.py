@@ -21,10 +21,9 @@ from tests.stored_data.archive import (
 from tests.stored_data.make import ENCRYPTION_KEY
 from tests.stored_data.programs import PAUSE_S, Ledger, unnamed
 
-# A named application cannot continue these jobs. The plan cannot foresee the refused result.
+# A named application cannot continue these jobs.
 UNFIT_FUNCTIONS = ("added step", "removed step", "union")
 UNFIT_ARGUMENTS = "constraint"
-REFUSED_RESULT = "future datetime"
 # Only `credit` has happened before, in the step that was cut off.
 EFFECTS = (
     "credit",
@@ -34,7 +33,7 @@ EFFECTS = (
     "thank",
     "complain",
     "send ticket to cy",
-    "book trip for dee",
+    *("book trip for dee", "send ticket to dee"),
     "log in with correct horse",
     *("siren", "bell"),
     *("sms", "mail pager"),
@@ -109,22 +108,19 @@ async def test_the_work_continues_or_stops_before_an_effect(
 
         jobs = {label: await client.jobs.get(job_id) for label, job_id in facts.jobs.items()}
         endings = {label: (job.status, job.error_type) for label, job in jobs.items()}
-        refused = [] if raises_level else [REFUSED_RESULT]  # Level 19 stores the result's type.
         assert endings == {
             **dict.fromkeys(jobs, ("completed", None)),
-            **dict.fromkeys((*UNFIT_FUNCTIONS, *refused), ("pending", "ReplayDiverged")),
+            **dict.fromkeys(UNFIT_FUNCTIONS, ("pending", "ReplayDiverged")),
             **dict.fromkeys(("cancelled", "to cancel"), ("cancelled", "cancelled")),
             UNFIT_ARGUMENTS: ("failed", "PayloadInvalid"),
             "tenant": ("failed", "Conflict"),  # Its key would now mean a second invoice.
             "celery pending": ("pending", None),
             "celery failed": ("failed", "ZeroDivisionError"),
         }
-        assert all("-> datetime" in jobs[label].error_message for label in refused)
         for workflow_id in (facts.workflows["alarm"], page.id):  # Their fallbacks are implicit.
             assert (await client.workflows.get(workflow_id)).status == "completed"
         first_run, _ = (await cluster.get("/v1/schedules/report"))["recent"]
         assert first_run["job_id"] == facts.jobs["report"]
 
-    effects = [*EFFECTS, "send ticket to dee"] if raises_level else EFFECTS
-    assert sorted(text for text, _ in ledger.effects) == sorted(effects)
+    assert sorted(text for text, _ in ledger.effects) == sorted(EFFECTS)
     assert dict(ledger.effects)["credit"] == dict(facts.effects)["credit"]

@@ -117,8 +117,10 @@ async def test_a_definition_that_is_read_and_sent_back_keeps_its_rule(
         shown = inline, template, yearly["workflow"], preview
         assert {each["failure_rule"] for each in shown} == {rule}
 
-        sent = await must(api, "PUT", "/v1/schedules/inline", TIMING | {"workflow": inline})
-        assert sent["outcome"] == "unchanged"
+        for expected in ("changed", "unchanged"):  # The first PUT adds the types of the inputs.
+            sent = await must(api, "PUT", "/v1/schedules/inline", TIMING | {"workflow": inline})
+            assert sent["outcome"] == expected
+            assert (await api.get("/v1/schedules/inline"))["workflow"] == inline
         for name, content in (("order", {"workflow": template}), ("yearly", {"schedule": yearly})):
             assert not (await must(api, "POST", f"/v1/templates/{name}/plan", content))["changes"]
             assert (await must(api, "PUT", f"/v1/templates/{name}", content))["version"] == 1
