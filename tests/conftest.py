@@ -86,7 +86,7 @@ def wide_plain_terminal() -> Iterator[None]:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config) -> None:
     """Makes Hypothesis try the same examples in every run with the profile "ci". Even with a fixed
-    seed, it would parse all imported modules and mix in their constants.
+    seed, it would parse all imported modules and mix in their constants. That also takes seconds.
 
     After a failure, Hypothesis would run git to find the project's folder. A hermetic test would
     then report that process instead of its own failure."""
@@ -101,6 +101,7 @@ def pytest_collection_modifyitems(config: pytest.Config) -> None:
             from hypothesis.internal.constants_ast import Constants
 
             providers._get_local_constants = Constants
+            providers._get_imported_constants = lambda modules: Constants()  # type: ignore[assignment]
 
 
 @pytest.fixture(autouse=True, scope="session")
