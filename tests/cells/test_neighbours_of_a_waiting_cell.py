@@ -14,7 +14,9 @@ from cluster.machine.stored.cells.rows import UNCONFIRMED
 from cluster.machine.stored.cells.tables import Identities
 from cluster.services.base.errors import ProblemError
 from quorate import Client, Scheduler, Worker
+from quorate.clients.connection import addresses
 from tests.cells.cell_rig import ADMIN, Cells, running_cells, until
+from tests.nightly import size
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
@@ -43,10 +45,10 @@ async def make_c2_differ(cells: Cells) -> None:
     await make_c2_wait(cells)
 
 
-async def restart_others(cells: Cells) -> None:
+async def restart_others(cells: Cells, outage_s: float = OUTAGE_SECONDS) -> None:
     for name in ("home", "c3"):
         await cells.nodes[name].stop()
-    await asyncio.sleep(OUTAGE_SECONDS)
+    await asyncio.sleep(outage_s)
     for name in ("home", "c3"):
         await cells.nodes[name].start()
 
@@ -85,12 +87,15 @@ async def test_a_worker_leaves_a_node_that_refuses_it_and_names_itself(
     cells: Cells, monkeypatch: pytest.MonkeyPatch, suffix: str
 ) -> None:
     """A node of release 0.7.0 answers like this while it is unconfirmed."""
+    speed = size(10, 1)
+    for name in ("AVOID_SECONDS", "TROUBLE_SECONDS"):
+        monkeypatch.setattr(addresses, name, getattr(addresses, name) / speed)
     problem = ProblemError("not_ready", "The cell c2 is unconfirmed.")
     async with AsyncExitStack() as stack:
         runs = await start_worker(cells, stack, ADMIN + suffix)
         monkeypatch.setattr(cells.nodes["c2"].parts.cells, "unready", problem.detached)
-        await restart_others(cells)
-        await asyncio.sleep(2 * OUTAGE_SECONDS)
+        await restart_others(cells, OUTAGE_SECONDS / speed)
+        await asyncio.sleep(2 * OUTAGE_SECONDS / speed)
         await cells.must("home", "POST", "/v1/jobs", JOB)
         await until(lambda: runs)
 

@@ -15,6 +15,7 @@ from canned_node import CannedNode, canned_node
 from observed_nodes import ObservedCluster, ObservedNode, StartProcess, StartWorker
 
 from quorate import Scheduler, Worker
+from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.cli.access.certificates import issue, make_authority
 
 ROOT = Path(__file__).parents[2]
@@ -52,6 +53,12 @@ def own_certificate(tmp_path_factory: pytest.TempPathFactory) -> ssl.SSLContext:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(file)
     return context
+
+
+@pytest.fixture
+def quick_suspension(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Suspends an idle function after half a second instead of a minute."""
+    monkeypatch.setattr(Store, "suspend_timeouts", SuspendTimeouts(stay_seconds=0.5))
 
 
 @pytest.fixture

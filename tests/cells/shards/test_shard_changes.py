@@ -12,16 +12,19 @@ from typing import Any
 
 import pytest
 
+from cluster.actors.applications import live_versions
 from cluster.api.fast_connections import fast_submission
 from cluster.cells import shard_routes
 from cluster.machine.reducers.shards.shard_map import shard_map
 from cluster.machine.stored.shards.tables import ShardChanges
+from cluster.services.applications import keeper
 from cluster.services.jobs import submission as job_submission
 from quorate import ByKey, Conflict, QuorateError, Worker
 from quorate.cli.command_line import run
 from quorate.deploys.deploying import deploy
 from tests.cells.cell_rig import ADMIN, running_cells, until
 from tests.cells.sharded_shop import CUSTOMER, Shop, cell_of_job, running_shop
+from tests.nightly import size
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
@@ -93,7 +96,7 @@ async def test_stored_work_is_named_and_finishes_in_its_old_cell(
     shop: Shop, quorate: Quorate
 ) -> None:
     customers = [f"customer{number}" for number in range(9)]
-    await shop.web.app.submit_many([shop.web.ship.job(each, 1, delay="10m") for each in customers])
+    await shop.web.app.submit_many([shop.web.ship.job(each, 1, delay="15s") for each in customers])
     await (await shop.web.ship.submit(MOVING, 2, key=MOVING, key_ttl="1h")).result()
     await (await shop.web.bounce.submit("bob")).wait()
     code, text = await quorate("cells shard customer home,c2,c3 --accept bounce")
@@ -107,7 +110,7 @@ async def test_stored_work_is_named_and_finishes_in_its_old_cell(
     assert not code and "The task bounce has 1 dead letter." in text
     misplaced = sum(shop.cell_of(each) != "home" for each in customers)
     assert f"task ship has {misplaced} unfinished jobs here" in (await quorate("problems"))[1]
-    await asyncio.sleep(610)
+    await asyncio.sleep(25)
     assert {cell for *_, cell in shop.effects("shipped")} == {"home"}
     assert "unfinished jobs here" not in (await quorate("problems"))[1]
 
@@ -372,8 +375,13 @@ async def test_a_task_gains_or_loses_the_key_only_while_the_map_lists_home(shop:
 @pytest.mark.parametrize("was_sharded", [False, True])
 @pytest.mark.parametrize("order", ["one pool", "accounts first", "accounts last"])
 async def test_workers_alone_cannot_change_the_sharding_of_a_task(
-    tmp_path: Path, order: str, was_sharded: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, order: str, was_sharded: bool
 ) -> None:
+    minute_s = size(3, 60)
+    monkeypatch.setattr(live_versions, "POOL_RESTART_MS", minute_s * 1000)
+    monkeypatch.setattr(live_versions, "STARTING_MS", minute_s * 1000 // 6)
+    monkeypatch.setattr(keeper, "SLOW_ROUND_MS", minute_s * 1000 // 6)
+
     async def start_pool(pool: str, release: str, is_sharded: bool) -> list[Worker]:
         workers = []
         for cell in cells.nodes:
@@ -388,13 +396,13 @@ async def test_workers_alone_cannot_change_the_sharding_of_a_task(
     async with running_cells(tmp_path, "c2", has_tls=False) as cells, AsyncExitStack() as stack:
         shop = Shop(cells, stack)
         old = {pool: await start_pool(pool, "1", was_sharded) for pool in pools}
-        await asyncio.sleep(60)
+        await asyncio.sleep(minute_s)
         await shop.shard()
         for pool in reversed(pools) if order == "accounts last" else pools:
             await start_pool(pool, "2", not was_sharded)
             for worker in old[pool]:
                 worker.stop()
-            await asyncio.sleep(120)
+            await asyncio.sleep(2 * minute_s)
         body = {"name": "account", "payload": {"customer": shop.customer_in("c2")}}
         job = await cells.must("home", "POST", "/v1/jobs", body)
         assert cell_of_job(job["id"]) == ("c2" if was_sharded else "home")
@@ -475,7 +483,7 @@ async def test_a_cell_is_not_removed_before_its_work_has_ended(
 ) -> None:
     await shop.shard()
     customer = shop.customer_in("c3")
-    await shop.web.ship.submit(customer, 1, delay="10m")
+    await shop.web.ship.submit(customer, 1, delay="10s")
     asking = await shop.web.checkout.submit(customer, "ask")
     await (await shop.web.bounce.submit(customer)).wait()
     await shop.shard("home", accept=["ship", "checkout", "bounce"])
@@ -484,7 +492,7 @@ async def test_a_cell_is_not_removed_before_its_work_has_ended(
         assert code and "unfinished jobs (2) or dead letters (1)" in text and "--force" in text
         await shop.admin.cells.remove_shard_map()
     await asking.cancel()
-    await asyncio.sleep(610)
+    await asyncio.sleep(12)
     assert "unfinished jobs (0) or dead letters (1)" in (await quorate("cells remove c3"))[1]
     assert shop.effects("shipped") == [(customer, 1, "c3")]
     assert not (await quorate("cells remove c3 --force"))[0]

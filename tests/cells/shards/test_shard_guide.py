@@ -15,9 +15,11 @@ import pytest
 from cluster.machine.reducers.shards.shard_map import shard_map
 from quorate import Worker
 from quorate.cli.command_line import run
+from quorate.clients.connection import default_retry_duration
 from quorate.outbox import Relay
 from tests.cells.cell_rig import ADMIN, Cells, running_cells, until
 from tests.cells.sharded_shop import cell_of_job
+from tests.nightly import size
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
@@ -108,7 +110,7 @@ async def test_a_cell_moves_to_another_machine_with_its_keyed_jobs(reader: Reade
         await reader.web.place_order(customer, order)
     await reader.expect_each_order_once()
     waiting = reader.new_orders()
-    ids = await reader.place(waiting, delay="5m")
+    ids = await reader.place(waiting, delay="10s")
     assert {*map(cell_of_job, ids)} == {"home", "c2", "c3", "c4"}
 
     cells, old = reader.cells, reader.cells.nodes["c2"]
@@ -118,8 +120,9 @@ async def test_a_cell_moves_to_another_machine_with_its_keyed_jobs(reader: Reade
     await reader.type_in(command.replace("c2-node1:7001", new.settings.listen))
     await old.stop()
     cells.nodes["c2"] = new
-    assert await reader.place(waiting, delay="5m") == ids
-    await asyncio.sleep(300)
+    assert await reader.place(waiting, delay="10s") == ids
+    assert len(reader.receipts) == len(CUSTOMERS)
+    await asyncio.sleep(10)
     await reader.place(reader.orders)
     await reader.expect_each_order_once()
     assert sum(reader.submitted()) == 2 * len(reader.orders)
@@ -129,9 +132,9 @@ async def test_the_map_changes_once_the_keyed_jobs_have_drained(reader: Reader) 
     (change,) = COMMANDS["Change the map"]
     for command in FIFTH_CELL:
         await reader.type_in(command)
-    await reader.place(reader.new_orders(), delay="5m")
+    await reader.place(reader.new_orders(), delay="10s")
     await reader.type_in(change, exit_code=1)
-    await asyncio.sleep(300)
+    await asyncio.sleep(10)
     await reader.expect_each_order_once()
     await reader.type_in(change.removesuffix(" --accept ship"), exit_code=1)
     await reader.type_in(change)
@@ -155,13 +158,17 @@ async def test_the_jobs_of_a_stopped_relay_reach_their_new_cells(reader: Reader)
     assert all(reader.submitted()) and sum(reader.submitted()) == 2 * len(reader.orders)
 
 
-async def test_the_sharded_task_outlasts_an_outage_of_home(reader: Reader) -> None:
+async def test_the_sharded_task_outlasts_an_outage_of_home(
+    reader: Reader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The outage is longer than the default of three retries would last."""
+    monkeypatch.setattr(default_retry_duration, "RETRY_SECONDS", size(1, 30))
     home = reader.cells.nodes["home"]
     shards = shard_map(home.raft.state)
     reader.orders = [(next(each for each in CUSTOMERS if shards.cell_of(each) != "home"), 0)]
     await reader.place(reader.orders, delay="5s")
     await home.stop()
-    await asyncio.sleep(140)
+    await asyncio.sleep(size(30, 140))
     await home.start()
-    await asyncio.sleep(300)
+    await asyncio.sleep(size(10, 300))
     await reader.expect_each_order_once()

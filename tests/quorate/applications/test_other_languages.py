@@ -49,13 +49,14 @@ async def findings(site: Site) -> list[str]:
     return [each.id for each in plan.findings]
 
 
+@pytest.mark.usefixtures("quick_suspension")
 @pytest.mark.parametrize("has_worker", [True, False])
 async def test_python_calls_its_task_and_the_plan_has_no_objection(
     site: Site, has_worker: bool
 ) -> None:
     await site.start(app := shop(site), release="v1")
     job = await app.tasks["publish"].submit(64)
-    await asyncio.sleep(120)  # The caller is suspended, and its child waits.
+    await asyncio.sleep(2)  # The caller is suspended, and its child waits.
     worker_id = await register(site) if has_worker else ""
     assert await findings(site) == []
     child = await take(site, worker_id or await register(site))

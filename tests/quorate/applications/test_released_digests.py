@@ -4,7 +4,6 @@ released_contracts.jsonl has what those releases have computed for released_anno
 an earlier release or Python only where that differs from the later one.
 """
 
-import asyncio
 import json
 from pathlib import Path
 from types import SimpleNamespace
@@ -125,7 +124,7 @@ async def test_unchanged_code_deploys_and_keeps_its_work(
     cached = await old_echo.submit(value)
     assert await cached.result(10) == value
     await site.stop(worker)
-    job = await old_echo.submit(value, cache=False, delay="1h")
+    job = await old_echo.submit(value, cache=False, delay="5s")
     run = await old_flow.submit(value)
 
     new, new_echo, _ = application()
@@ -134,6 +133,6 @@ async def test_unchanged_code_deploys_and_keeps_its_work(
     await deploy(new, site.client, release=releases[1])
     await site.start(new, release=releases[1])
     assert (await new_echo.submit(value)).id == cached.id
-    await asyncio.sleep(3_600)
+    assert (await job.job()).attempt == 0
     assert await job.result(10) == value
     assert (await run.wait(10)).status == "completed"

@@ -62,7 +62,7 @@ class Receivers:
         async def waits(ctx: Context, delay: int):
             await ctx.sleep("before", delay)
             event = await ctx.event("paid", timeout="1h")
-            await ctx.sleep("after", 100)
+            await ctx.sleep("after", 3)
             arrived[f"waits {delay}"] = event.payload
 
         @app.task()
@@ -75,7 +75,7 @@ class Receivers:
 
     async def check(self, sent: Any, wanted: Any) -> None:
         self.arrived.clear()
-        jobs = [await self.waits.submit(delay) for delay in (0, 10)]
+        jobs = [await self.waits.submit(delay) for delay in (0, 3)]
         jobs.append(await self.waiting_flow.submit())
         await asyncio.sleep(1)
         event = await self.app.client.events.send("paid", sent)
@@ -87,6 +87,7 @@ class Receivers:
             assert exact(value) == exact(wanted), receiver
 
 
+@pytest.mark.usefixtures("quick_suspension")
 @pytest.mark.parametrize("where", ["stream", "poll", "kit"])
 async def test_an_event_keeps_its_types_for_every_receiver(where: str) -> None:
     receivers = Receivers()
@@ -95,6 +96,7 @@ async def test_an_event_keeps_its_types_for_every_receiver(where: str) -> None:
         await receivers.check(INVOICE, INVOICE)
 
 
+@pytest.mark.usefixtures("quick_suspension")
 async def test_random_events_keep_their_types() -> None:
     receivers = Receivers()
     async with serving(receivers.app, "stream"):
@@ -103,6 +105,7 @@ async def test_random_events_keep_their_types() -> None:
             await receivers.check(value, value)
 
 
+@pytest.mark.usefixtures("quick_suspension")
 async def test_a_class_arrives_as_json_with_typed_fields() -> None:
     receivers = Receivers()
     async with serving(receivers.app, "stream"):
@@ -175,6 +178,7 @@ async def test_a_new_rule_gets_the_types_of_a_kept_event_and_an_edit_keeps_them(
     assert exact(arrived) == exact([INVOICE, INVOICE | {"amount": "free"}])
 
 
+@pytest.mark.usefixtures("quick_suspension")
 @pytest.mark.parametrize("is_first_new", [True, False])
 @pytest.mark.parametrize("route", ["handler", "wait"])
 async def test_a_function_reads_the_same_event_on_every_worker(
@@ -189,7 +193,7 @@ async def test_a_function_reads_the_same_event_on_every_worker(
             body = (await ctx.event("wait", timeout="1h")).payload
         seen.append(body)
         for number in range(2):
-            await ctx.sleep(("rest", number), 200)
+            await ctx.sleep(("rest", number), 6)
 
     async with local_node() as url:
         app.use_nodes([url])
@@ -197,12 +201,12 @@ async def test_a_function_reads_the_same_event_on_every_worker(
             async with (Worker if is_first_new else old_worker)(app):
                 if route == "wait":
                     await book.submit("wait", None)
-                await asyncio.sleep(100)
+                await asyncio.sleep(2)
                 await app.client.events.send(route, INVOICE)
-                await asyncio.sleep(100)
+                await asyncio.sleep(2)
             for worker in (old_worker, Worker):
                 async with worker(app):
-                    await asyncio.sleep(220)
+                    await asyncio.sleep(6.5)
     assert len(seen) >= 2
     assert exact(seen) == exact([INVOICE if is_first_new else AS_JSON] * len(seen))
 
@@ -218,7 +222,7 @@ async def test_a_wait_that_has_moved_to_an_old_worker_gets_json() -> None:
         async def stay_on_the_next_worker() -> None:
             await ctx.sleep("rest", 20)
             await ctx.run("work", asyncio.sleep, 8)
-            await ctx.sleep("again", 200)
+            await ctx.sleep("again", 30)
 
         await asyncio.gather(listen(), stay_on_the_next_worker())
 
@@ -231,7 +235,7 @@ async def test_a_wait_that_has_moved_to_an_old_worker_gets_json() -> None:
             async with old_worker(app):
                 await asyncio.sleep(22)
                 await app.client.events.send("paid", INVOICE)
-                await asyncio.sleep(100)
+                await asyncio.sleep(10)
             async with Worker(app):
                 await job.result(300)
     assert seen == [AS_JSON] * 2

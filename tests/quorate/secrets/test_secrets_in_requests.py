@@ -120,6 +120,7 @@ async def test_a_function_that_has_begun_stops_without_undos(app: Scheduler, way
     assert not undone
 
 
+@pytest.mark.usefixtures("quick_suspension")
 async def test_a_call_that_an_earlier_release_has_saved_is_replayed(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -130,7 +131,7 @@ async def test_a_call_that_an_earlier_release_has_saved_is_replayed(
     @app.task()
     async def parent(ctx: Context, key: str) -> int:
         first = await ctx.call("size", size, await ctx.run("read", lambda: key))
-        await ctx.sleep("rest", "1h")
+        await ctx.sleep("rest", "5s")
         return first
 
     with monkeypatch.context() as earlier_release:
@@ -141,7 +142,7 @@ async def test_a_call_that_an_earlier_release_has_saved_is_replayed(
     async with Worker(app, queues=["default"]):
         await asyncio.sleep(5)
         async with Worker(app, queues=["later"]):
-            assert await job.result(4000) == len(TOKEN)
+            assert await job.result(60) == len(TOKEN)
 
 
 async def test_references_and_the_jobs_of_other_submitters_pass(app: Scheduler) -> None:
@@ -167,6 +168,7 @@ class WarehouseClosed(Exception):
     """Its name has the password of the next test, as a project's package may have."""
 
 
+@pytest.mark.usefixtures("quick_suspension")
 async def test_a_step_error_is_masked_but_keeps_its_class(app: Scheduler) -> None:
     await app.client.secrets.set("db", f"redis://:Warehouse@cache/{TOKEN}", tasks=["*"])
 
@@ -178,7 +180,7 @@ async def test_a_step_error_is_masked_but_keeps_its_class(app: Scheduler) -> Non
         try:
             await ctx.run("connect", connect)
         except WarehouseClosed:
-            await ctx.sleep("pause", "2m")  # The replay restores the saved error.
+            await ctx.sleep("pause", "5s")  # The replay restores the saved error.
             return "handled"
         return "connected"
 

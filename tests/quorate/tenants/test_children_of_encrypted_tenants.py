@@ -209,7 +209,7 @@ async def test_a_deletion_is_refused_for_each_kind_of_work_that_may_still_run(
 async def test_finished_work_never_runs_again_without_the_deleted_key(tmp_path: Path) -> None:
     async with running(tmp_path) as site:
         finished = await child_of_red(site)
-        cancelled = await child_of_red(site, delay="1m")
+        cancelled = await child_of_red(site, delay="5s")
         await site.admin.jobs.cancel_many([cancelled])
         await asyncio.sleep(1)
         (entry, *_) = (await site.admin.transport.json("GET", "/v1/undo"))["items"]
@@ -218,7 +218,7 @@ async def test_finished_work_never_runs_again_without_the_deleted_key(tmp_path: 
         with pytest.raises(Conflict, match="Give the clone a new payload"):
             await site.admin.jobs.clone(finished)
         await site.admin.transport.json("POST", f"/v1/undo/{entry['id']}", {})
-        await asyncio.sleep(120)
+        await asyncio.sleep(10)
         job = await site.admin.jobs.get(cancelled)
         assert (job.status, job.error_type, site.recorded) == ("failed", "key_deleted", set())
 

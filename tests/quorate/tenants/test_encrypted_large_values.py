@@ -50,7 +50,7 @@ async def serve(folder: Path, **settings: Any) -> AsyncIterator[Site]:
             @app.task(max_retries=0)
             async def steps(ctx: Context) -> int:
                 text = await ctx.call("make", large)
-                await ctx.sleep("rest", 600)
+                await ctx.sleep("rest", 10)
                 return len(text)
 
             async with app.client:
@@ -97,15 +97,16 @@ async def test_a_job_with_an_encrypted_payload_waits_for_a_capable_worker(site: 
         assert await job.result(60) == LARGE
 
 
+@pytest.mark.usefixtures("quick_suspension")
 async def test_a_function_with_an_encrypted_call_waits_for_a_capable_worker(site: Site) -> None:
     async with Worker(site.app):
         job = await site.app.client.submit("steps")
-        await asyncio.sleep(300)
+        await asyncio.sleep(5)
     assert site.is_plain() == [False]
     frame_decoding.CAPABILITIES.remove("encrypted")
     try:
         async with Worker(site.app):
-            await asyncio.sleep(330)
+            await asyncio.sleep(10)
             assert await waits_for_a_worker_that_decrypts(site, job.id)
     finally:
         frame_decoding.CAPABILITIES.append("encrypted")
