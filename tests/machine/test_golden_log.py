@@ -7,7 +7,6 @@ import json
 import os
 import subprocess
 import sys
-from collections import OrderedDict
 from collections.abc import Iterator
 from itertools import islice
 from typing import get_args
@@ -27,7 +26,7 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base import snapshot_record_splitting
 from cluster.machine.base.command_results import Rejected
-from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_18, LEVEL_19, OLDEST_SERVED_LEVEL
+from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_18, LEVEL_19, LEVEL_20
 from cluster.machine.commands import Command
 from cluster.machine.feature_level_support import FIELD_LEVELS
 from cluster.machine.stored.jobs.rows import Attempt
@@ -53,19 +52,18 @@ def test_a_golden_log_replays_to_the_same_digests_and_states(name: str) -> None:
     assert next(entries, None) is None
 
 
-@pytest.mark.parametrize("level", [LEVEL_18, OLDEST_SERVED_LEVEL])
+@pytest.mark.in_ci
+@pytest.mark.parametrize("level", [LEVEL_18, LEVEL_20])
 def test_a_state_of_an_old_level_is_raised_alike_from_its_log_and_from_its_snapshot(
     level: int,
 ) -> None:
-    """A node may write a snapshot before the first leader has raised the level."""
+    """A node may write a snapshot before the first leader has raised the level. Level 19 is
+    missing, because it keeps the order of rate limiters that an older snapshot has lost."""
     for entries in runs_of("old-branches"):
         state = replay(entries)
         replicas = state, reloaded(state)
         for each in replicas:
             tell(each, c.RaiseLevel(level))
-            if level >= LEVEL_19:  # Older snapshots lack the order in which limiters are pruned.
-                limiters = each.tables.starts
-                limiters._debts = OrderedDict(sorted(limiters._debts.items()))
         assert dump(replicas[0]) == dump(replicas[1])
 
 

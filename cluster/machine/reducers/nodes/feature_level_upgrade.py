@@ -1,7 +1,7 @@
 """Raises the cluster's feature level and migrates the state to it. The level never decreases."""
 
 from cluster.machine.base.command_results import DONE, Result
-from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_19
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_19, LEVEL_20
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.effects import Effects
@@ -34,19 +34,7 @@ from cluster.machine.stored.queues.rows import NOTIFICATION_LANE
 def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Yielding[Result]:
     """Raise the level without checking that this release supports it, because all members must
     apply the same change. A member that does not support the level stops before its next entry."""
-    if state.level < LEVEL_5 <= command.level:
-        state.forward_jumps = ((0, state.now_ms),)  # earlier jumps of time were not recorded
-        state.tables.order_idle_queues()  # nor was this order
-    if state.level < LEVEL_6 <= command.level:
-        # a new definition may have lowered `accounted_ms`
-        for row in state.tables.schedules.values():
-            row.last_nominal_ms = min(row.last_nominal_ms, row.accounted_ms)
-    if state.level < LEVEL_7 <= command.level:
-        state.tables.job_keys.recount_running(state.tables)  # corrected costs left wrong numbers
-        for workflow in state.tables.workflows.by_id.values():
-            workflow.unjudged = True  # older releases restored members without it
-    if state.level < LEVEL_8 <= command.level:
-        state.lanes_changed = [row.job_id for row in state.tables.lock_queues.rows()]
+    _migrate_to_levels_5_to_8(state, command.level)
     state.stopped_at_level_13 |= state.level == LEVEL_13 < command.level
     old_level, state.level = state.level, max(state.level, command.level)
     if old_level < LEVEL_9 <= state.level:
@@ -62,6 +50,8 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Yielding
     if old_level < LEVEL_19 <= state.level:
         _release_notifications(state, effects)
         add_outlasting_jobs(state)
+    if old_level < LEVEL_20 <= state.level:
+        state.tables.starts.sort()
     return DONE
 
 
@@ -70,6 +60,23 @@ def set_public_id_secret(state: State, command: SetPublicIdSecret, effects: Effe
     """Keep the first secret, because another one would change the public id of every job."""
     state.public_id_secret = state.public_id_secret or command.secret
     return DONE
+
+
+def _migrate_to_levels_5_to_8(state: State, new_level: int) -> None:
+    """These migrations run while the state still has its old level."""
+    if state.level < LEVEL_5 <= new_level:
+        state.forward_jumps = ((0, state.now_ms),)  # earlier jumps of time were not recorded
+        state.tables.order_idle_queues()  # nor was this order
+    if state.level < LEVEL_6 <= new_level:
+        # a new definition may have lowered `accounted_ms`
+        for row in state.tables.schedules.values():
+            row.last_nominal_ms = min(row.last_nominal_ms, row.accounted_ms)
+    if state.level < LEVEL_7 <= new_level:
+        state.tables.job_keys.recount_running(state.tables)  # corrected costs left wrong numbers
+        for workflow in state.tables.workflows.by_id.values():
+            workflow.unjudged = True  # older releases restored members without it
+    if state.level < LEVEL_8 <= new_level:
+        state.lanes_changed = [row.job_id for row in state.tables.lock_queues.rows()]
 
 
 def _migrate_to_level_13(state: State) -> Yielding[None]:

@@ -125,6 +125,11 @@ class RateLimiters:
             self._saves_order = True
             self._debts = OrderedDict(self._debts)
 
+    def sort(self) -> None:
+        """Give all replicas one order of pruning. A replica that loaded a snapshot from before
+        level 19 has another order than one that replayed the log."""
+        self._debts = OrderedDict(sorted(self._debts.items()))
+
     def __len__(self) -> int:
         return len(self._debts)
 
