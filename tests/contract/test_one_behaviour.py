@@ -155,12 +155,14 @@ async def test_an_incomplete_fan_out_is_not_marked_as_completed(site: Site) -> N
 
 
 async def test_a_pipelines_dates_include_the_missing_ones(site: Site) -> None:
-    await site.http("PUT /v1/schedules/load", PIPELINE)
-    await asyncio.sleep(70)
+    await site.http(
+        "PUT /v1/schedules/load", {"every_seconds": 5, "workflow": PIPELINE["workflow"]}
+    )
+    await asyncio.sleep(6)
     await site.http("POST /v1/schedules/load/pause", {})
-    await asyncio.sleep(120)
+    await asyncio.sleep(10)
     await site.http("POST /v1/schedules/load/resume", {})
-    await asyncio.sleep(70)
+    await asyncio.sleep(6)
     found = await site.act(
         lambda client: client.schedules.dates("load"),
         "schedules dates load",

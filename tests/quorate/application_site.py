@@ -91,6 +91,16 @@ class Site:
         app = await self.client.apps.get("shop")
         return next(each.release for each in app.versions if each.id == app.current)
 
+    async def until_all_jobs_end(self) -> None:
+        async with asyncio.timeout(100):
+            while True:
+                await asyncio.sleep(1)
+                if not any(
+                    each.scheduled + each.ready + each.retrying + each.running + each.sleeping
+                    for each in await self.client.queues.list()
+                ):
+                    return
+
     async def during(self, seconds: float) -> Counter[Any]:
         self.ran.clear()
         await asyncio.sleep(seconds)

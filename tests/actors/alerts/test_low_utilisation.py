@@ -21,7 +21,7 @@ async def test_it_fires_after_a_lull_and_ends_under_load(site: Site) -> None:
 
     await app.client.alerts.set("idle", "low_utilisation", 0.7, lasting=30, quiet=0)
     assert not await has_fired_after(45)  # There is no worker.
-    await site.start(app, slots=4)
+    await site.start(app, slots=4, grace=0)
     await work.submit()
     await work.submit()
     assert not await has_fired_after(25)

@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
+from cluster.actors.alerts import overdue_attempts
 from cluster.actors.alerts.overdue_attempts import OverdueAttempts
 from cluster.history.record_types import HistoryError
 from quorate import Context, Scheduler, Worker
+from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.node import Node, Settings
 from quorate.testing import free_port, simulated
 from quorate.wire.problems import ProblemView
@@ -40,7 +42,7 @@ class Shop:
         async def render(ctx: Context, seconds: float, suspends: bool) -> None:
             await ctx.run("encode", asyncio.sleep, seconds)
             if suspends:
-                await ctx.sleep("cool", "10m")
+                await ctx.sleep("cool", 15)
 
     async def submit(self, **payload: Any) -> str:
         return (await self.client.submit("export", payload)).id
@@ -48,8 +50,10 @@ class Shop:
     async def run_as_usual(self, count: int = 20, seconds: float = 2) -> None:
         for _ in range(count):
             await self.submit(seconds=seconds)
-        await asyncio.sleep(seconds + 120)
+        await asyncio.sleep(seconds + 5)
         self.node.history.maintain()
+        for _ in self.node.history._maintenance._merger.update_totals():
+            pass
 
     async def notices_after(self, seconds: float) -> list[ProblemView]:
         await asyncio.sleep(seconds)
@@ -57,7 +61,11 @@ class Shop:
 
 
 @pytest.fixture
-async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
+async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
+    """A job can be overdue after ten seconds instead of a minute."""
+    for name in ("OVERDUE_MIN_MS", "REFRESH_MS", "WAIT_REPORTS_MS"):
+        monkeypatch.setattr(overdue_attempts, name, getattr(overdue_attempts, name) // 6)
+    monkeypatch.setattr(Store, "suspend_timeouts", SuspendTimeouts(stay_seconds=10))
     http, raft = (f"127.0.0.1:{free_port()}" for _ in range(2))
     async with AsyncExitStack() as stack:
         settings = Settings(http=http, listen=raft, data=tmp_path, fsync=False)
@@ -72,39 +80,39 @@ async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
 async def test_a_notice_names_the_hanging_jobs_and_their_worker(shop: Shop) -> None:
     await shop.run_as_usual()
     ids = [await shop.submit(seconds=HANGING_S) for _ in range(7)]
-    assert await shop.notices_after(55) == []
-    (notice,) = await shop.notices_after(10)
+    assert await shop.notices_after(9) == []
+    (notice,) = await shop.notices_after(2)
     assert (notice.kind, notice.severity, notice.subject) == ("jobs_overdue", "notice", "export")
     assert notice.text.startswith(
         "task export usually completes within 2 s, but has 7 jobs running far longer: "
-        f"job {ids[0]} on worker w1 (box) for 65 s, job {ids[1]} on "
+        f"job {ids[0]} on worker w1 (box) for 11 s, job {ids[1]} on "
     )
     assert notice.text.endswith(", and 2 more (queue default)")
     assert await shop.client.problems.list() == []
     assert (await shop.client.jobs.get(ids[0])).status == "running"
     for job_id in ids:
         await shop.client.jobs.cancel(job_id)
-    assert await shop.notices_after(20) == []
+    assert await shop.notices_after(5) == []
 
 
 async def test_a_long_task_is_overdue_after_three_times_its_usual_time(shop: Shop) -> None:
-    await shop.run_as_usual(seconds=50)
+    await shop.run_as_usual(seconds=8)
     await shop.submit(seconds=HANGING_S)
-    assert await shop.notices_after(130) == []
-    assert len(await shop.notices_after(25)) == 1
+    assert await shop.notices_after(21) == []
+    assert len(await shop.notices_after(4)) == 1
 
 
 async def test_a_task_needs_twenty_earlier_runs(shop: Shop) -> None:
     await shop.run_as_usual(count=19)
     await shop.submit(seconds=HANGING_S)
-    assert await shop.notices_after(70) == []
+    assert await shop.notices_after(12) == []
 
 
 @pytest.mark.parametrize("waits", ["job", "event"])
 async def test_a_waiting_job_is_not_overdue(shop: Shop, waits: str) -> None:
     await shop.run_as_usual()
     job_id = await shop.submit(waits=waits)
-    assert await shop.notices_after(70) == []
+    assert await shop.notices_after(12) == []
     assert (await shop.client.jobs.get(job_id)).status in ("running", "pending")
 
 
@@ -112,12 +120,12 @@ async def test_a_waiting_job_is_not_overdue(shop: Shop, waits: str) -> None:
 async def test_a_function_is_overdue_only_if_its_task_never_suspends(
     shop: Shop, suspends: bool
 ) -> None:
-    usual = {"seconds": 80 if suspends else 2, "suspends": suspends}
+    usual = {"seconds": 14 if suspends else 2, "suspends": suspends}
     for _ in range(20):
         await shop.client.submit("render", usual)
-    await shop.run_as_usual(count=0, seconds=700 if suspends else 2)
-    await shop.client.submit("render", usual | {"seconds": 80})
-    assert len(await shop.notices_after(70)) == (0 if suspends else 1)
+    await shop.run_as_usual(count=0, seconds=30 if suspends else 2)
+    await shop.client.submit("render", usual | {"seconds": 14})
+    assert len(await shop.notices_after(12)) == (0 if suspends else 1)
 
 
 async def test_a_new_leader_waits_for_the_reports_of_waits(
@@ -165,7 +173,7 @@ async def test_alerts_fire_on_request_and_resolve(shop: Shop) -> None:
     await alerts.set("many", "overdue", 2)
     await alerts.set("critical", "problems", 1)
     job_id = await shop.submit(seconds=HANGING_S)
-    await asyncio.sleep(110)
+    await asyncio.sleep(50)
     found = [each async for each in alerts.incidents()]
     subjects = {each.alert: each.subject for each in found}
     assert subjects == {"all": None, "each": "export", "queue": "default"}

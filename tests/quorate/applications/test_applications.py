@@ -555,7 +555,7 @@ async def test_a_plan_replays_a_scheduled_function_that_moves_to_a_renamed_queue
         @app.task(queue=queue)
         async def nap(ctx: Context) -> None:
             assert await ctx.run("first", lambda: expected) == expected
-            await ctx.sleep("rest", "1m")
+            await ctx.sleep("rest", "15s")
 
         return app
 
@@ -567,7 +567,7 @@ async def test_a_plan_replays_a_scheduled_function_that_moves_to_a_renamed_queue
     assert [(each.kind, each.ids) for each in affected] == [("function", [job_id])] * is_changed
     await site.start(new)
     await site.stop(worker)
-    await asyncio.sleep(120)
+    await asyncio.sleep(20)
     assert ((await site.client.jobs.get(job_id)).status == "completed") != is_changed
 
 

@@ -52,7 +52,7 @@ async def test_two_jobs_without_retries_pay_twice(site: Site, setup: str) -> Non
     await start_canary(site, "2", with_payout(site, key, max_retries=0))
     for _ in range(2):
         await site.client.transport.json("POST", "/v1/jobs", {"name": "payout"})
-    await asyncio.sleep(120)
+    await site.until_all_jobs_end()
     assert site.ran == ["paid", "paid"]
 
 
@@ -95,7 +95,7 @@ async def test_a_former_canary_keeps_its_options_while_it_has_workers(site: Site
         await start_canary(site, "3", old)
         await site.client.apps.promote("shop", "3")
     await site.client.transport.json("POST", "/v1/jobs", {"name": "payout"})
-    await asyncio.sleep(120)
+    await site.until_all_jobs_end()
     assert site.ran == ["paid"]
     await site.stop(canary)
     await asyncio.sleep(5)

@@ -77,7 +77,7 @@ async def test_only_a_submissions_own_retries_outrank_the_code(
     await submit(site, way, 20, **options)
     if not is_declared:
         await site.start(with_payout(site, max_retries=0))
-    await asyncio.sleep(300)
+    await site.until_all_jobs_end()
     assert attempts(site) == seen * 20
 
 
@@ -88,7 +88,7 @@ async def test_a_job_of_the_old_web_process_pays_once_on_the_canary(
 ) -> None:
     await start_canary(site, old := with_payout(site, **old_options), protocol=protocol)
     job = await old.tasks["payout"].submit()
-    await asyncio.sleep(120)
+    await site.until_all_jobs_end()
     assert site.ran == [0]
     view = await site.client.jobs.get(job.id)
     assert (view.status, view.max_retries) == ("failed", 0)
@@ -102,16 +102,16 @@ async def test_a_declared_schedule_of_the_old_release_follows_the_same_rule(
     old.cron("0 0 1 7 *", id="pay", **options)(old.tasks["payout"])
     await start_canary(site, old)
     await site.client.schedules.trigger("pay")
-    await asyncio.sleep(120)
+    await site.until_all_jobs_end()
     assert site.ran == seen
 
 
 async def test_the_retries_that_an_operator_sets_apply(site: Site) -> None:
     await start_canary(site, old := with_payout(site))
     job = await old.tasks["payout"].submit()
-    await asyncio.sleep(120)
+    await site.until_all_jobs_end()
     await site.client.jobs.retry(job.id, max_retries=1)
-    await asyncio.sleep(120)
+    await site.until_all_jobs_end()
     assert site.ran == [0, 1, 1]
 
 
@@ -132,10 +132,10 @@ async def test_a_schedule_from_level_17_is_unchanged_and_keeps_its_own_retries(
     await put({"every_seconds": 86_400, **work})
     assert (await site.client.schedules.get("pay")).version == version
     await site.start(with_payout(site, max_retries=0))
-    await asyncio.sleep(60)
+    await asyncio.sleep(15)
     version = (await site.client.schedules.get("pay")).version
     await site.client.schedules.trigger("pay")
-    await asyncio.sleep(120)
+    await site.until_all_jobs_end()
     assert attempts(site) == [1, 1]
     assert (await site.client.schedules.get("pay")).version == version
 
@@ -150,5 +150,5 @@ async def test_a_deploy_gives_a_declared_schedule_from_level_17_its_own_retries(
         await roll_out(site, "1", app)
     await roll_out(site, "2", app)
     await site.client.schedules.trigger("pay")
-    await asyncio.sleep(120)
+    await site.until_all_jobs_end()
     assert site.ran == [1, 1]

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from cluster.actors.applications import live_versions
 from quorate import Scheduler, sensors
 from quorate.deploys.plan import plan_deploy
 from tests.quorate.application_site import Site, site
@@ -182,6 +183,7 @@ async def test_a_plan_warns_that_a_renamed_schedule_loses_its_pause(site: Site) 
     assert not await findings(loading(site, "ingest", id="load"))
 
 
+@pytest.mark.usefixtures("quick_suspension")
 async def test_a_plan_names_what_refers_to_a_renamed_schedule(site: Site) -> None:
     @(bank := site.app("bank")).cron("* * * * *")
     @bank.task()
@@ -191,7 +193,7 @@ async def test_a_plan_names_what_refers_to_a_renamed_schedule(site: Site) -> Non
     await site.start(loading(site, "load"))
     await site.start(bank)
     await site.client.alerts.set("late", "failures", 1, schedule="load")
-    await asyncio.sleep(200)
+    await asyncio.sleep(75)
     plan = await plan_deploy(loading(site, "ingest"), site.client)
     assert [(each.id, each.text.partition(",")[0]) for each in plan.findings] == [
         ("references:load", "schedule rollup waits for schedule load"),
@@ -200,13 +202,17 @@ async def test_a_plan_names_what_refers_to_a_renamed_schedule(site: Site) -> Non
 
 
 @pytest.mark.parametrize("scope", ["task", "queue"])
-async def test_an_alert_on_a_renamed_task_or_queue_is_reported(site: Site, scope: str) -> None:
+async def test_an_alert_on_a_renamed_task_or_queue_is_reported(
+    site: Site, scope: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(live_versions, "POOL_RESTART_MS", 1_000)
+
     def release(name: str) -> Scheduler:
         site.task(app := site.app(), name, name, queue=name)
         return app
 
     async def incidents() -> list[str]:
-        await asyncio.sleep(200)
+        await asyncio.sleep(15)
         return [each.text for each in (await site.client.alerts.get("broken")).incidents]
 
     worker = await site.start(release("load"))

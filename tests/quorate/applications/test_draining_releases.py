@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from cluster.actors.applications import recent_calls
 from quorate import Scheduler
 from quorate.deploys.deploying import deploy
 from quorate.deploys.plan import plan_deploy
@@ -44,8 +45,9 @@ def two_releases(site: Site, change: str = "") -> tuple[Scheduler, Scheduler]:
 @pytest.mark.parametrize("jobs", [1, 200])
 @pytest.mark.parametrize("change", ["parameter", "task", "release"])
 async def test_a_release_is_needed_between_the_jobs_of_its_callers(
-    site: Site, change: str, jobs: int
+    site: Site, change: str, jobs: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(recent_calls, "RECENT_MS", 12_000)
     old, new = two_releases(site, change)
     options = {"release": "1"} if change == "release" else {}
     await roll_out(site, old, "1", slots=jobs)
@@ -55,9 +57,9 @@ async def test_a_release_is_needed_between_the_jobs_of_its_callers(
     await site.client.apps.retire("shop")
     for _ in range(2):
         with pytest.raises(ResultTimeout, match="callers of ship"):
-            await site.client.apps.wait_drained("shop", timeout=40)
+            await site.client.apps.wait_drained("shop", timeout=8)
         await (await old.tasks["ship"].submit(1, **options)).result(5)
-    await site.client.apps.wait_drained("shop", timeout=65)
+    await site.client.apps.wait_drained("shop", timeout=17)
 
 
 async def test_recent_jobs_that_the_current_release_can_run_do_not_count(site: Site) -> None:

@@ -35,15 +35,17 @@ async def running(
 
 async def outcome(app: Scheduler, job: Any) -> Any:
     """Returns the job's result, the type of its error, or "stopped" if it or a job below it has."""
-    try:
-        async with asyncio.timeout(60):
-            return await job.result()
-    except JobFailed as error:
-        return error.error_type
-    except QuorateError as error:
-        assert "has stopped" in str(error)
-        return "stopped"
-    except TimeoutError:
-        pending = await app.client.jobs.list(status="pending")
-        assert any(each.error_type == "ReplayDiverged" for each in pending.items)
-        return "stopped"
+    for _ in range(5):
+        try:
+            async with asyncio.timeout(12):  # A stopped job is tried again after ten seconds.
+                return await job.result()
+        except JobFailed as error:
+            return error.error_type
+        except QuorateError as error:
+            assert "has stopped" in str(error)
+            return "stopped"
+        except TimeoutError:
+            pending = await app.client.jobs.list(status="pending")
+            if any(each.error_type == "ReplayDiverged" for each in pending.items):
+                return "stopped"
+    raise AssertionError("the job has neither ended nor stopped")

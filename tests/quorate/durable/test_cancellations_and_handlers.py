@@ -185,6 +185,7 @@ async def test_a_function_without_clean_up_ends_when_a_worker_has_resumed_it(
         assert await job.status() == "cancelled"
 
 
+@pytest.mark.usefixtures("quick_suspension")
 @pytest.mark.parametrize("where", ["before", "sleep", "io", "undo"])
 async def test_clean_up_that_a_function_reaches_later_runs(where: str) -> None:
     done: list[str] = []
@@ -201,7 +202,7 @@ async def test_clean_up_that_a_function_reaches_later_runs(where: str) -> None:
         @app.task(timeout="1h")
         async def order(ctx: Context) -> None:
             await ctx.run("charge", int)
-            await ctx.sleep("nap", "9d" if where == "before" else "80s")
+            await ctx.sleep("nap", "9d" if where == "before" else "4s")
             if where == "undo":
                 await ctx.with_options(undo=done.append).run("book", str, "refund")
                 await ctx.sleep("long", "9d")
@@ -209,7 +210,7 @@ async def test_clean_up_that_a_function_reaches_later_runs(where: str) -> None:
 
         async with Worker(app):
             job = await order.submit()
-            await asyncio.sleep(170)
+            await asyncio.sleep(8)
             await job.cancel()
             assert (await job.wait(30)).status == "cancelled"
         await app.close()

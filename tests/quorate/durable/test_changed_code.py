@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from changed_functions import beat, do_io
 
+from cluster.actors.applications import stopped_functions
 from quorate import (
     BeginAgain,
     Context,
@@ -516,7 +517,10 @@ async def test_the_command_accepts_a_difference(shop: Shop) -> None:
     assert shop.done == ["mail", "ship"]
 
 
-async def test_a_stop_outlasts_a_new_release_of_the_same_code(shop: Shop) -> None:
+async def test_a_stop_outlasts_a_new_release_of_the_same_code(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stopped_functions, "DELAY_MAX_MS", 20_000)
     flag = ["A"]
 
     async def function(ctx: Context) -> None:
@@ -531,7 +535,7 @@ async def test_a_stop_outlasts_a_new_release_of_the_same_code(shop: Shop) -> Non
         await shop.retry()
     assert (await shop.check(function)).verdict == "stops"
     flag[0] = "A"
-    await asyncio.sleep(170)
+    await asyncio.sleep(22)
     assert (shop.done, await shop.job.status()) == (["A"], "completed")
 
 

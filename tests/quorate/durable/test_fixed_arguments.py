@@ -151,7 +151,7 @@ async def test_every_attempt_of_an_ordinary_job_gets_the_same_default(
 
     shop.options = {"max_retries": 2}
     await shop.begin(plain if is_plain else order, payload={"order": 7})
-    await asyncio.sleep(100)
+    await shop.site.until_all_jobs_end()
     await shop.retry(payload={"order": 8})
     assert await shop.job.status() == "completed"
     assert len(tokens) == 4 and len({*tokens}) == 1

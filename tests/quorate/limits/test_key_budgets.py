@@ -255,6 +255,7 @@ async def test_an_agent_fails_without_retries_and_its_undo_runs(site: Site) -> N
     assert await spent(site) == 400
 
 
+@pytest.mark.usefixtures("quick_suspension")
 async def test_an_agent_with_costs_resumes_after_its_budget_is_spent(site: Site) -> None:
     app = site.app()
     app.limit("customer", budget="400/month")
@@ -262,12 +263,12 @@ async def test_an_agent_with_costs_resumes_after_its_budget_is_spent(site: Site)
     @app.task(**METERED)
     async def agent(ctx: Context, customer: str) -> None:
         ctx.used("customer", 500)
-        await ctx.sleep("nap", 600)
+        await ctx.sleep("nap", 5)
         ctx.used("customer", 900)
 
     await site.start(app)
     first, second = [await agent.submit("ann") for _ in range(2)]
-    await first.result(timeout=700)
+    await first.result(timeout=60)
     assert await statuses(site, [second]) == ["budget_spent"]
     assert await spent(site) == 900
 

@@ -235,7 +235,7 @@ async def test_a_worker_with_other_key_limits_than_were_deployed_is_reported(sit
     deployed = limited(site.app(), Service(), "key", concurrency=1)
     await site.client.apps._deploy("shop", DeployRequest(manifest_of(deployed, "1")))
     await site.start(limited(site.app(), Service(), "key", concurrency=2), release="1")
-    await asyncio.sleep(120)
+    await asyncio.sleep(45)
     assert "in the limit of key customer" in str(
         await site.client.transport.json("GET", "/v1/problems")
     )

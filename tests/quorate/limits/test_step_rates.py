@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
+from cluster.actors.dispatch.queues import token_waits
 from quorate import Argument, Context, JobFailed, NonRetryable, RetryLater, Scheduler, SyncContext
 from quorate.application.durable.rate_tokens import OwedTokens
+from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.wire.moves import AnyMove
 from quorate.worker.step_store import WorkerStepStore
 from tests.quorate.application_site import Site, site
@@ -86,6 +88,12 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     return found
 
 
+@pytest.fixture
+def six_second_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Suspends an idle function after six seconds instead of a minute."""
+    monkeypatch.setattr(Store, "suspend_timeouts", SuspendTimeouts(stay_seconds=6))
+
+
 async def wake_together(site: Site, limit: str, count: int, seconds: float) -> Provider:
     provider, morning = Provider(), datetime.now(UTC) + timedelta(seconds=seconds)
 
@@ -99,8 +107,9 @@ async def wake_together(site: Site, limit: str, count: int, seconds: float) -> P
     return provider
 
 
+@pytest.mark.usefixtures("six_second_stay")
 @pytest.mark.parametrize("limit", LIMITS)
-@pytest.mark.parametrize("seconds", [10, 300], ids=["on the worker", "suspended"])
+@pytest.mark.parametrize("seconds", [5.5, 15], ids=["on the worker", "suspended"])
 async def test_functions_that_wake_together_keep_the_rate(
     site: Site, asked: list[bytes], limit: str, seconds: float
 ) -> None:
@@ -154,7 +163,8 @@ async def test_blocking_functions_keep_the_rate(site: Site) -> None:
     assert (len(provider.times), provider.peak(1.9)) == (6, 1)
 
 
-@pytest.mark.parametrize("rate", ["2/s", "2/200s"])
+@pytest.mark.usefixtures("six_second_stay")
+@pytest.mark.parametrize("rate", ["2/s", "2/15s"])
 async def test_each_further_try_of_parallel_steps_counts(site: Site, rate: str) -> None:
     provider, tried = Provider(), set[int]()
 
@@ -170,12 +180,13 @@ async def test_each_further_try_of_parallel_steps_counts(site: Site, rate: str) 
     await deploy(site, send, "declared task", rate, max_retries=1)
     await finish(await submit(site, 1))
     assert len(provider.times) == 5
-    assert provider.peak(1 if rate == "2/s" else 200) == 2
+    assert provider.peak(1 if rate == "2/s" else 15) == 2
 
 
+@pytest.mark.usefixtures("six_second_stay")
 async def test_only_the_first_step_after_a_wait_counts(site: Site, asked: list[bytes]) -> None:
     async def child() -> None:
-        await asyncio.sleep(100)
+        await asyncio.sleep(10)
 
     async def send(ctx: Context) -> None:
         async def branch(name: str) -> None:
@@ -183,8 +194,8 @@ async def test_only_the_first_step_after_a_wait_counts(site: Site, asked: list[b
             await ctx.run(name, int)
 
         await ctx.run("before", int)
-        await ctx.sleep("one", 100)
-        await ctx.sleep("two", 100)
+        await ctx.sleep("one", 10)
+        await ctx.sleep("two", 10)
         await asyncio.gather(ctx.run("first", int), ctx.run("beside", int))
         await ctx.run("second", int)
         await ctx.call("child", child_task)
@@ -200,6 +211,7 @@ async def test_only_the_first_step_after_a_wait_counts(site: Site, asked: list[b
     assert sorted(asked) == [b'"first"', b'"left"', b'"right"']
 
 
+@pytest.mark.usefixtures("six_second_stay")
 async def test_steps_beside_the_first_wait_for_its_token(site: Site) -> None:
     provider = Provider()
 
@@ -207,10 +219,10 @@ async def test_steps_beside_the_first_wait_for_its_token(site: Site) -> None:
         await ctx.sleep("pause", 1)
         await asyncio.gather(*(ctx.run(("send", each), provider.call) for each in range(3)))
 
-    await deploy(site, send, "task", "1/5m")
+    await deploy(site, send, "task", "1/15s")
     began = provider.now()
     await finish(await submit(site, 1))
-    assert 300 <= min(provider.times) - began < 301
+    assert 15 <= min(provider.times) - began < 16
     assert (len(provider.times), round(provider.span)) == (3, 0)
 
 
@@ -234,6 +246,7 @@ async def test_no_token_is_asked_for_without_a_rate_that_counts_steps(
     assert asked == []
 
 
+@pytest.mark.usefixtures("six_second_stay")
 @pytest.mark.parametrize("limit", [*LIMITS, "aging queue"])
 async def test_resumes_undos_and_clean_up_pass_a_backlog(site: Site, limit: str) -> None:
     ran = list[str]()
@@ -246,7 +259,7 @@ async def test_resumes_undos_and_clean_up_pass_a_backlog(site: Site, limit: str)
         assert ran.count("undo") > 1, "the first try fails"
 
     async def child() -> None:
-        await asyncio.sleep(100)
+        await asyncio.sleep(10)
 
     async def send(ctx: Context) -> None:
         if "book" in ran and ctx.attempt == 1:
@@ -263,13 +276,13 @@ async def test_resumes_undos_and_clean_up_pass_a_backlog(site: Site, limit: str)
     child_task = other.task(queue="other")(child)
     await site.start(other, queues=["other"])
     if limit == "aging queue":
-        await site.client.queues.change("default", aging_seconds=10)
+        await site.client.queues.change("default", aging_seconds=1)
     await deploy(site, send, limit.removeprefix("aging "), "1/h")
     job, *_ = await submit(site, 4)
-    await asyncio.sleep(200)
+    await asyncio.sleep(20)
     assert ran == ["book", "returned"]
     await site.client.jobs.cancel(job.id)
-    await asyncio.sleep(30)
+    await asyncio.sleep(10)
     assert ran == ["book", "returned", "clean up", "undo", "undo"]
 
 
@@ -284,10 +297,10 @@ async def test_resuming_functions_keep_the_concurrency_of_a_key_with_a_rate(site
         await ctx.event("approval", "approved", timeout="1d")
         await ctx.run("send", call)
 
-    await deploy(site, send, "key", "100/m", costs={"api": 100})
+    await deploy(site, send, "key", "100/20s", costs={"api": 100})
     await site.client.limits.set("api", concurrency=1)
     jobs = await submit(site, 6)
-    await asyncio.sleep(125)
+    await asyncio.sleep(42)
     await site.client.events.send("approved")
     await finish(jobs[:3])
     assert provider.peak(5) == 1
@@ -319,7 +332,11 @@ async def test_steps_and_a_backlog_share_the_rate(site: Site, limit: str) -> Non
         await site.client.jobs.cancel(job.id)
 
 
-async def test_a_waiting_step_frees_its_slot_says_why_and_follows_a_raised_rate(site: Site) -> None:
+@pytest.mark.usefixtures("six_second_stay")
+async def test_a_waiting_step_frees_its_slot_says_why_and_follows_a_raised_rate(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(token_waits, "RECHECK_MIN_NS", token_waits.RECHECK_MIN_NS // 10)
     app, provider = site.app(), Provider()
     site.task(app, "other", "other")
 
@@ -336,10 +353,10 @@ async def test_a_waiting_step_frees_its_slot_says_why_and_follows_a_raised_rate(
         why = await site.client.jobs.why(job.id)
         assert "a step waits for a token, because task send" in str(why)
         assert "has a rate limit of 1/h" in str(why)
-        await asyncio.sleep(45)
+        await asyncio.sleep(4.5)
     assert (await site.client.jobs.get(job.id)).attempt > 1, "it was never suspended"
     await site.client.task_names.change("send", rate="unlimited")
-    await job.result(timeout=130)
+    await job.result(timeout=13)
 
 
 @pytest.mark.parametrize("cause", ["sleep", "retry"])
@@ -372,6 +389,7 @@ async def test_a_wait_for_a_token_keeps_locks_and_concurrency_limits(
     assert balances == [*range(7)]
 
 
+@pytest.mark.usefixtures("six_second_stay")
 @pytest.mark.parametrize(
     ("concurrency", "has_step"), [(4, False), (4, True), (1, False)], ids=["4", "4, step", "1"]
 )
@@ -379,7 +397,7 @@ async def test_a_wait_for_a_token_leaves_its_place_to_other_customers(
     site: Site, concurrency: int, has_step: bool
 ) -> None:
     app = site.app()
-    app.limit("customer", rate="1/m")
+    app.limit("customer", rate="1/6s")
 
     @app.task(keys={"customer": Argument("customer")}, concurrency=concurrency)
     async def send(customer: str, ctx: Context) -> None:
@@ -397,9 +415,9 @@ async def test_a_wait_for_a_token_leaves_its_place_to_other_customers(
     await site.start(app)
     for _ in range(6):
         await send.submit("big")
-    await asyncio.sleep(330)
+    await asyncio.sleep(33)
     await site.client.events.send("approved")
-    await asyncio.sleep(10)
+    await asyncio.sleep(1)
     await (await send.submit("small")).result(timeout=1)
 
 

@@ -203,17 +203,18 @@ async def test_a_new_leader_loses_no_update(guard: str) -> None:
     assert account.balance == 3
 
 
+@pytest.mark.usefixtures("quick_suspension")
 @each_guard
 async def test_a_stopping_worker_loses_no_update(guard: str) -> None:
     async with local_node() as url, AsyncExitStack() as stack:
         site = Site(url, stack)
-        account = Account(guard, [Refused(retry_after=100)], site.app())
+        account = Account(guard, [Refused(retry_after=10)], site.app())
         stopping = await site.start(account.app)
         await account.submit_three()
         await asyncio.sleep(0.5)
         staying = await site.start(account.app)
         await site.stop(stopping)
-        await asyncio.sleep(120)
+        await asyncio.sleep(15)
         await site.stop(staying)
     assert account.balance == 3
 

@@ -95,10 +95,10 @@ async def test_an_undeclared_rename_of_a_begun_step_stops_the_job(shop: Shop) ->
 
 
 async def test_a_cancellation_waits_for_the_outcome_of_a_step_with_an_undo(shop: Shop) -> None:
-    shop.options = {"max_retries": 1, "retry": Retry(strategy="fixed", base_seconds=60)}
+    shop.options = {"max_retries": 1, "retry": Retry(strategy="fixed", base_seconds=40)}
     await shop.begin(paying(shop, "charge", timeouts=1, undo="refund"))
     await shop.job.cancel()
-    await asyncio.sleep(120)
+    await shop.site.until_all_jobs_end()
     assert (shop.done, charges(shop)) == (["charge", "charge", "refund"], 1)
     assert await shop.job.status() == "cancelled"
 
@@ -410,7 +410,7 @@ async def test_a_cancelled_job_whose_undo_has_begun_starts_no_renamed_step(shop:
 
     async def refund(receipt: None) -> None:
         await shop.effect("refund")
-        raise RetryLater(60)
+        raise RetryLater(15)
 
     def naming(name: str) -> Any:
         async def order(ctx: Context) -> None:
@@ -423,7 +423,7 @@ async def test_a_cancelled_job_whose_undo_has_begun_starts_no_renamed_step(shop:
     await shop.job.cancel()
     await asyncio.sleep(5)
     await shop.deploy(naming("pay"))
-    await asyncio.sleep(100)
+    await asyncio.sleep(25)
     assert shop.done == ["charge", "refund"] and "has stopped" in await shop.why()
 
 

@@ -29,6 +29,7 @@ from quorate import (
 from quorate.clients.values import value_types
 from quorate.testing import local_node, run_task, survives_interruptions
 from quorate.wire.parsing import value_types as wire_types
+from tests.nightly import size
 
 PRICE = Decimal("19.90")
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
@@ -164,7 +165,7 @@ async def test_random_values_keep_their_types_in_every_copy_of_their_job(tmp_pat
 
     async with serving(app, "stream"):
         jobs = app.client.jobs
-        for value in samples(25):
+        for value in samples(25)[-size(5, 25) :]:
             shop.arrived.clear()
             job = await two.submit(1, value, delay="1h")
             await jobs.change(job.id, payload=await edited(job), delay=0)
@@ -355,6 +356,7 @@ async def test_large_values_keep_their_types(tmp_path) -> None:
     assert any(tmp_path.iterdir())
 
 
+@pytest.mark.usefixtures("quick_suspension")
 async def test_large_steps_and_inputs_keep_their_types(tmp_path) -> None:
     app, seen = Scheduler(name="shop", large_outputs=f"file://{tmp_path}"), []
     large = {"text": "a" * 2_000_000, "at": PARIS, "sizes": {7: PRICE}}
@@ -362,7 +364,7 @@ async def test_large_steps_and_inputs_keep_their_types(tmp_path) -> None:
     @app.task()
     async def make(ctx: Context):
         value = await ctx.run("make", lambda: large)
-        await ctx.sleep("rest", 200)
+        await ctx.sleep("rest", 5)
         seen.append(value)
         return value
 
@@ -450,7 +452,7 @@ async def test_an_encrypted_tenant_keeps_types_through_an_edit_and_a_restart(tmp
             await check_route(shop, "caller", value)
             done = await shop.tasks["one"].submit(value)
             await done.wait()
-            job = await shop.tasks["two"].submit(1, value, delay="1m")
+            job = await shop.tasks["two"].submit(1, value, delay="10s")
             edited = {**(await job.job()).payload, "number": 2}
             await shop.app.client.jobs.change(job.id, payload=edited)
     async with local_node(tmp_path, **settings) as url:

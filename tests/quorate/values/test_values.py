@@ -303,6 +303,7 @@ def test_a_message_that_needs_the_receivers_type_is_refused(value: Any, problem:
         deliver(value, Any)
 
 
+@pytest.mark.usefixtures("quick_suspension")
 @pytest.mark.parametrize("call", ["reply", "publish"])
 async def test_a_refused_reply_or_state_stops_the_function_without_undos(call: str) -> None:
     async with local_node() as url:
@@ -331,10 +332,10 @@ async def test_a_refused_reply_or_state_stops_the_function_without_undos(call: s
         async with Worker(faulty):
             job = await faulty.submit("order")
             await job.send("go")
-            await asyncio.sleep(10)
+            await asyncio.sleep(3)
             assert "is sent as IPv4Address" in ((await job.job()).error_message or "")
         async with Worker(fixed, release="2"):
-            await asyncio.sleep(100)
+            await asyncio.sleep(10)
         # A replay does not check what an earlier attempt has sent.
         async with Worker(faulty):
             await job.send("end")

@@ -13,6 +13,7 @@ from cluster.api.dashboard.job_count_event_stream import counts_of
 from cluster.node import Node
 from cluster.policy.dispatch.fair_sharing import FairShares
 from quorate import Batch, BeginAgain, Context, RetryLater, Scheduler, Worker
+from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.cli import main
 from quorate.testing import local_node
 from quorate.wire.outcome_and_cost_report import ReportRow
@@ -58,6 +59,12 @@ class Shop:
             assert row.cost_micros == expected
 
 
+@pytest.fixture(autouse=True)
+def short_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Suspends an idle function after ten seconds instead of a minute."""
+    monkeypatch.setattr(Store, "suspend_timeouts", SuspendTimeouts(stay_seconds=10))
+
+
 @pytest.fixture
 async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
     nodes = list[Node]()
@@ -79,7 +86,7 @@ async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 @PRICES
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
-@pytest.mark.parametrize("sleep_seconds", [20, 150])
+@pytest.mark.parametrize("sleep_seconds", [3, 15])
 async def test_a_sleep_is_no_work(
     shop: Shop, price: str | None, protocol: str, sleep_seconds: int
 ) -> None:
@@ -132,7 +139,7 @@ async def test_a_backoff_of_a_step_is_no_work(shop: Shop, price: str | None) -> 
     async def charge() -> None:
         await shop.work("order", 2)
         if shop.ledger["order"] < 4:
-            raise RetryLater(100)
+            raise RetryLater(15)
 
     @shop.app.task(name="order")
     async def order(ctx: Context) -> None:
@@ -144,7 +151,7 @@ async def test_a_backoff_of_a_step_is_no_work(shop: Shop, price: str | None) -> 
 
 
 @PRICES
-@pytest.mark.parametrize("after_seconds", [40, 200])
+@pytest.mark.parametrize("after_seconds", [15, 25])
 async def test_the_wait_before_a_cancellation_is_no_work(
     shop: Shop, price: str | None, after_seconds: int
 ) -> None:
@@ -172,7 +179,7 @@ async def test_a_function_that_begins_again_keeps_its_time(shop: Shop, price: st
     @shop.app.task(name="watch")
     async def watch(ctx: Context, rounds: int) -> None:
         await ctx.run("check", shop.work, "watch", 2)
-        await ctx.sleep("rest", 30)
+        await ctx.sleep("rest", 5)
         if rounds:
             raise BeginAgain(rounds - 1)
 
@@ -186,12 +193,12 @@ async def test_a_sleep_on_a_lost_worker_is_no_work(shop: Shop, price: str | None
     @shop.app.task(name="order")
     async def order(ctx: Context) -> None:
         await ctx.run("pay", shop.work, "order", 10)
-        await ctx.sleep("rest", 300)
+        await ctx.sleep("rest", 55)
 
     lost = shop.worker(price)
     running = asyncio.create_task(lost.run())
     job = await order.submit()
-    await asyncio.sleep(30)
+    await asyncio.sleep(15)
     lost.abort()
     with pytest.raises(WorkerAborted):
         await running
@@ -205,19 +212,19 @@ async def test_an_undone_cancellation_takes_no_time_back(shop: Shop) -> None:
     @shop.app.task(name="order")
     async def order(ctx: Context) -> None:
         await ctx.run("pay", shop.work, "order", 10)
-        await ctx.sleep("rest", 300)
+        await ctx.sleep("rest", 25)
 
     async with shop.worker():
         job = await order.submit()
-        await asyncio.sleep(200)
+        await asyncio.sleep(25)
         purged = await shop.client.queues.purged("default")
         await shop.client.undo.run(purged.undo)
         await shop.client.jobs.get(job.id, wait=30)
-        await asyncio.sleep(200)
+        await asyncio.sleep(15)
     await shop.check_report(None)
 
 
-@pytest.mark.parametrize("sleep_seconds", [20, 150])
+@pytest.mark.parametrize("sleep_seconds", [5, 15])
 async def test_fair_shares_are_charged_the_worker_time(
     shop: Shop, sleep_seconds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -247,13 +254,13 @@ async def test_a_budget_charges_a_function_once(shop: Shop) -> None:
 
     @shop.app.task(name="order")
     async def order(ctx: Context) -> None:
-        await ctx.sleep("rest", 100)
+        await ctx.sleep("rest", 15)
 
     statuses = []
     async with shop.worker():
         for _ in range(3):
             job = await order.submit(keys={"plan": "ann"}, costs={"plan": 6})
-            await asyncio.sleep(110)
+            await asyncio.sleep(17)
             statuses.append((await shop.client.jobs.get(job.id)).status)
     assert statuses == ["completed", "completed", "failed"]
 
@@ -278,7 +285,7 @@ async def test_the_report_says_that_a_replayed_job_counts_twice(shop: Shop) -> N
 # -- sleeping functions ----------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("after_seconds", [10, 100])  # Before and after they leave their worker.
+@pytest.mark.parametrize("after_seconds", [8, 20])  # Before and after they leave their worker.
 async def test_sleeping_functions_have_a_count_of_their_own(
     shop: Shop, after_seconds: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -353,7 +360,7 @@ async def test_scaling_expects_the_worker_time_of_a_function(shop: Shop) -> None
     @shop.app.task(name="order")
     async def order(ctx: Context) -> None:
         await ctx.run("pay", shop.work, "order", 4)
-        await ctx.sleep("wait", 150)
+        await ctx.sleep("wait", 15)
 
     async with shop.worker():
         await shop.client.scaling.get()

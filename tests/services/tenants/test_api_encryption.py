@@ -9,6 +9,7 @@ from api_fakes import Api, serving
 
 from cluster.machine import views
 from quorate import Client, Context, Scheduler, Worker
+from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.testing import local_node
 
 
@@ -208,7 +209,10 @@ async def test_a_follow_up_is_refused_if_its_key_is_in_an_encrypted_output(
     assert (await api("POST", "/v1/jobs", fixed, **red)).status == 201
 
 
-async def test_a_durable_function_continues_when_a_tenant_takes_its_queue(tmp_path: Path) -> None:
+async def test_a_durable_function_continues_when_a_tenant_takes_its_queue(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Store, "suspend_timeouts", SuspendTimeouts(stay_seconds=0.5))
     app = Scheduler(name="shop")
     effects = []
 
@@ -224,14 +228,14 @@ async def test_a_durable_function_continues_when_a_tenant_takes_its_queue(tmp_pa
     @app.task(queue="mail.high")
     async def greet(text: str, ctx: Context) -> str:
         signed = await ctx.run("sign", sign, await ctx.call("shout", shout, text))
-        await ctx.sleep("pause", 120)
+        await ctx.sleep("pause", 6)
         return signed
 
     node = local_node(tmp_path, encryption_key=f"default={'cd' * 32}\nmail={'ef' * 32}")
     async with node as url, Client(url) as admin, Worker(app, nodes=url, queues=["mail.high"]):
         await admin.access.encrypt("default")
         job = await admin.submit(greet.name, "private", queue="mail.high")
-        await asyncio.sleep(90)
+        await asyncio.sleep(3)
         await admin.access.encrypt("mail")
         assert await job.result() == "PRIVATE!"
     assert effects == ["call", "step"]

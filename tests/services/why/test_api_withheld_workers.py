@@ -100,7 +100,8 @@ async def test_a_rest_is_named_by_why_and_then_by_a_notice(shop: Shop, protocol:
         "worker w1 (full-disk) backs off from task export in queue default"
     )
     assert await asyncio.to_thread(main, ["problems", "--check", "--nodes", shop.url]) == 0
-    await asyncio.sleep(200)
+    await shop.start("spare", slots=20, protocol=protocol)
+    await asyncio.sleep(40)
     assert (await shop.client.jobs.get(last)).status == "completed"
     assert not (await shop.client.jobs.list(status="failed")).items
 
