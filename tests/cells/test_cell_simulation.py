@@ -186,6 +186,7 @@ def simulate(seed: int, cells: int, tenants: int) -> Counter[str]:
     return load.counts
 
 
+@pytest.mark.oracle
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.nightly) for n in (1, 2))])
 def test_a_few_cells_agree_although_every_copy_comes_in_parts(
     seed: int, monkeypatch: pytest.MonkeyPatch

@@ -40,6 +40,8 @@ EARLIER_BYTES = [
 ]
 
 
+@pytest.mark.oracle
+@pytest.mark.in_ci
 @pytest.mark.parametrize("name", ALL_LOGS)
 def test_a_golden_log_replays_to_the_same_digests_and_states(name: str) -> None:
     entries, ends = entries_of(name), json.loads((GOLDEN / f"{name}.json").read_text())
@@ -122,6 +124,7 @@ def test_a_new_process_applies_every_command_without_importing_or_opening_a_file
     assert ended.stdout == "replayed\n", ended.stderr
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("name", LOGS)
 def test_a_golden_snapshot_is_read(name: str) -> None:
     state = snapshot.load([(GOLDEN / f"{name}.snapshot").read_bytes()])

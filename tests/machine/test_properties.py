@@ -1,6 +1,7 @@
 """Property tests of the state machine. For a longer search, set `MACHINE_EXAMPLES=20000`."""
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from machine_replicas import (
@@ -20,6 +21,7 @@ from cluster.machine.commands import Batch, decode_batch, encode_batch
 from cluster.machine.state import State
 
 
+@pytest.mark.oracle
 @hunt
 @given(script=scripts)
 def test_invariants_hold_and_replay_is_exact(script: Script) -> None:

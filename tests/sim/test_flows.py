@@ -6,6 +6,7 @@ from chaos.sim.world import run_seed
 from tests import nightly
 
 
+@pytest.mark.oracle
 @pytest.mark.parametrize("seed", nightly.first(2, range(1, 5)))
 def test_workflows_end_although_leaders_and_workers_fail(seed: int) -> None:
     report = run_seed(seed, 0.5, flows=True)

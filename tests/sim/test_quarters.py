@@ -10,6 +10,7 @@ from cluster.actors.schedules.lateness import Lateness
 from cluster.machine.reducers.ledgers import lineage, sent_events, unmet_waits
 from cluster.machine.reducers.schedules import launching
 from cluster.machine.stored.schedules.rows import Ledger
+from tests.nightly import size
 
 
 def _at_once(result: Any) -> Any:
@@ -18,7 +19,7 @@ def _at_once(result: Any) -> Any:
 
 
 QUICK = (3,)
-QUICK_DAYS = 21
+QUICK_DAYS = size(7, 21)
 # For each bug: the attributes to replace, and the complaint that it must cause.
 BUGS: dict[str, tuple[list[tuple[Any, str, Any]], str]] = {
     "superseded runs revive": (

@@ -46,6 +46,7 @@ SOON = (
 BEGIN = {"a10_read_index": 13}  # The first seed for a guard whose absence rarely shows.
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("guard", [*SOON, *BEGIN])
 def test_a_disabled_guard_is_detected(guard: str) -> None:
     first = BEGIN.get(guard, 1)

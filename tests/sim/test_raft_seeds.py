@@ -15,6 +15,7 @@ SEEDS = int(os.environ.get("SEEDS", "4"))
 SECONDS = 8.0
 
 
+@pytest.mark.oracle
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
 def test_raft_keeps_its_promises(seed: int) -> None:
     report = run_seed(seed, SECONDS)

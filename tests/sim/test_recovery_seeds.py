@@ -45,6 +45,7 @@ MUTANTS = {
 }
 
 
+@pytest.mark.in_ci
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_recovery_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,6 +14,7 @@ from cluster.machine.base.feature_levels import OLDEST_SERVED_LEVEL
 from cluster.machine.commands import RaiseLevel
 
 
+@pytest.mark.oracle
 @pytest.mark.parametrize(
     "seed", [3, 27, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(28, 128))]
 )
@@ -78,6 +79,7 @@ MUTANTS = {
 BEGIN = {"the standby does not wait": 4, "the cut is reported too late": 8}
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_rule_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, attribute, broken, invariant = MUTANTS[name]

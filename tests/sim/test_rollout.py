@@ -62,6 +62,7 @@ MUTANTS: tuple[tuple[Mutant, str, int], ...] = (
 )
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     ("mutant", "complaint", "first"),
     [pytest.param(*row, id=row[0].__name__) for row in MUTANTS],

@@ -17,14 +17,22 @@ SEEDS = int(os.environ.get("SEEDS", "2"))
 MINUTES = 1.0
 
 
-@pytest.mark.parametrize("seed", range(1, SEEDS + 1))
-def test_nothing_is_lost_or_done_twice(seed: int) -> None:
+@pytest.mark.oracle
+@pytest.mark.parametrize(
+    ("seed", "minutes"),
+    [
+        (0, 0.2),
+        pytest.param(1, MINUTES, marks=pytest.mark.in_ci),
+        *((seed, MINUTES) for seed in range(2, SEEDS + 1)),
+    ],
+)
+def test_nothing_is_lost_or_done_twice(seed: int, minutes: float) -> None:
     """A seed's history changes as the simulation grows, so the bugs that seeds have found have
     their own regression tests in tests/actors."""
-    report = run_seed(seed, MINUTES)
+    report = run_seed(seed, minutes)
     assert not report.failures, (
         f"{report.failures[:3]}; replay: python -m chaos.sim --world jobs --seed {seed}"
-        f" --minutes {MINUTES}"
+        f" --minutes {minutes}"
     )
 
 

@@ -34,6 +34,7 @@ BEGIN = {
 }
 
 
+@pytest.mark.in_ci
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_mutant_is_found(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:

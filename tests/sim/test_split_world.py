@@ -12,6 +12,7 @@ from cluster.machine.reducers.cells import directory
 from cluster.machine.reducers.splits import splitting
 
 
+@pytest.mark.oracle
 @pytest.mark.parametrize(
     "seed", [7, 345, *(pytest.param(n, marks=pytest.mark.nightly) for n in range(8, 58))]
 )
@@ -61,6 +62,7 @@ MUTANTS = {
 BEGIN = {"the new cell reuses ids": 20, "the new nodes are removed too early": 14}
 
 
+@pytest.mark.in_ci
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_split_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,6 +34,8 @@ def test_every_release_has_an_archive() -> None:
     assert set(RELEASES.values()) <= {ARCHIVES[name].commit for name in SHOPS}
 
 
+@pytest.mark.oracle
+@pytest.mark.in_ci
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("name", SHOPS)
 async def test_the_data_folders_open_and_continue(name: str, ending: str, tmp_path: Path) -> None:
@@ -45,6 +47,7 @@ async def test_the_data_folders_open_and_continue(name: str, ending: str, tmp_pa
             await assert_work_continues(cluster)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("name", SHOPS)
 async def test_the_backup_is_restored_and_continues(name: str, ending: str, tmp_path: Path) -> None:
@@ -64,6 +67,7 @@ async def test_the_backup_is_restored_and_continues(name: str, ending: str, tmp_
             await assert_work_continues(cluster)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("ending", ENDINGS)
 async def test_the_last_releases_work_continues_at_the_new_level(
     ending: str, tmp_path: Path

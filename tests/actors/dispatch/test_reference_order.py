@@ -27,6 +27,7 @@ def check(seeds: range, has_fast_paths: bool) -> None:
     assert bool(verdicts["at submission"]) == has_fast_paths
 
 
+@pytest.mark.oracle
 @pytest.mark.parametrize("first", range(0, 50, 5))
 def test_jobs_start_in_an_order_that_the_reference_allows(first: int, has_fast_paths: bool) -> None:
     check(range(first, first + 5), has_fast_paths)
@@ -38,6 +39,7 @@ def test_jobs_get_a_shared_limit_in_the_reference_order(first: int, has_fast_pat
         assert run_history(seed, has_fast_paths=has_fast_paths, kind=ContendedHistory)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     ("kind", "event"), [(RatedHistory, "kept"), (ReservingHistory, "reserved")]
 )
@@ -48,19 +50,23 @@ def test_rates_costs_and_reservations_agree_with_the_reference(kind, event, has_
     assert verdicts[event]
 
 
+@pytest.mark.in_ci
 def test_an_urgent_job_that_missed_a_turn_at_a_limit_gets_the_next(has_fast_paths: bool) -> None:
     assert run_history(606, has_fast_paths=has_fast_paths)
 
 
+@pytest.mark.in_ci
 def test_a_blocked_job_does_not_make_its_fair_queue_older(has_fast_paths: bool) -> None:
     assert run_history(1_449, has_fast_paths=has_fast_paths)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("seed", [739, 924])
 def test_sticky_jobs_wait_for_a_shared_limit(seed: int, has_fast_paths: bool) -> None:
     assert run_history(seed, has_fast_paths=has_fast_paths)
 
 
+@pytest.mark.in_ci
 def test_blocked_jobs_follow_a_change_of_their_queues_order(has_fast_paths: bool) -> None:
     assert run_history(37, has_fast_paths=has_fast_paths, kind=LimitedHistory)
 

@@ -393,6 +393,7 @@ def outcome_of(seed: int, cells: int) -> tuple[set[Any], set[Any]]:
     return run.effects, run.refusals
 
 
+@pytest.mark.oracle
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(each, marks=pytest.mark.nightly) for each in range(1, 300))]
 )

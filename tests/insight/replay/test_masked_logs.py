@@ -24,6 +24,7 @@ from cluster.machine.stored.limits.rows import Limit, LimitSubject
 from cluster.machine.stored.locks.commands import ReleaseLock
 from cluster.machine.stored.queues.commands import SetControl
 from cluster.machine.stored.workers.rows import WorkerSpec
+from tests.nightly import size
 
 GOLDEN = Path(__file__).parents[2] / "machine" / "golden"
 
@@ -82,6 +83,8 @@ def test_the_scripted_run_stays_the_same(monkeypatch: pytest.MonkeyPatch) -> Non
     """The script covers the open feature level, which has no golden log. One export begins with
     the empty state, and the other begins anew every few entries, to mask the rows of snapshots."""
     monkeypatch.syspath_prepend(GOLDEN.parent)
+    # test_golden_log.py runs the same script with this costly check.
+    monkeypatch.setattr("scripted_log.check_invariants", lambda state: None)
     _, log = import_module("scripted_run").scripted_run()
     batches = [*map(decode_batch, log)]
     state = State()
@@ -94,7 +97,7 @@ def test_the_scripted_run_stays_the_same(monkeypatch: pytest.MonkeyPatch) -> Non
 
     shadows = {"whole": export()}
     for index, batch in enumerate(batches):
-        if index % 25 == 0:
+        if index % size(100, 25) == 0:
             shadows["recent"] = export()
         masked = {name: encode_batch(each.masked(batch)) for name, each in shadows.items()}
         results, _ = apply(state, batch)

@@ -310,6 +310,7 @@ class Model:
             self.check_run(run)
 
 
+@pytest.mark.oracle
 @pytest.mark.usefixtures("may_share_tasks")  # Both teams may be in one tenant.
 @pytest.mark.parametrize("seed", first(6, range(1_000)))
 @simulation(nodes=3, **SETTINGS)

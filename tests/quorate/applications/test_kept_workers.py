@@ -5,6 +5,7 @@ from collections import Counter
 from typing import Any
 
 from quorate import Context
+from tests.nightly import size
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
 
@@ -38,7 +39,7 @@ async def test_a_function_that_needs_the_earlier_release_is_tried_only_once() ->
     async with open_shop() as shop:
         await shop.begin(order_of(shop, "v1", "paid"))
         await shop.add(order_of(shop, "v2", "paid", first_step="other"))
-        await asyncio.sleep(200)
+        await asyncio.sleep(size(80, 200))
         assert (await shop.job.job()).attempt <= 3
         await shop.site.client.events.send("paid")
         await asyncio.sleep(5)

@@ -5,6 +5,8 @@ from typing import Any
 
 import pytest
 
+from cluster.services.applications import keeper
+from cluster.services.problems import releases, waiting_jobs
 from quorate import Scheduler
 from quorate.cli import main
 from quorate.deploys.deploying import deploy
@@ -113,8 +115,13 @@ async def test_workers_with_other_settings_than_the_deploy(
 
 
 async def test_split_pools_and_pools_at_zero_are_no_problem(
-    site: Site, caplog: pytest.LogCaptureFixture
+    site: Site, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    for module in (releases, waiting_jobs):
+        monkeypatch.setattr(module, "ROLLOUT_MS", 3_000)
+    monkeypatch.setattr(keeper, "ALERT_AFTER_MS", 3_000)
+    monkeypatch.setattr(keeper, "SLOW_ROUND_MS", 1_000)
+
     def code(*names: str) -> Scheduler:
         app = site.with_tasks(*names)
         for name in names:
@@ -125,11 +132,11 @@ async def test_split_pools_and_pools_at_zero_are_no_problem(
     await deploy(code("mail", "video"), site.client, release="2")
     for name in ("mail", "video"):
         await site.start(code(name), release="2")
-        assert await kinds(site, 40) == []
+        assert await kinds(site, 12) == []
     await site.client.apps.retire("shop")
     while site.workers:
         await site.stop(site.workers[-1])
-        assert await kinds(site, 40) == []
+        assert await kinds(site, 12) == []
     assert "the deploy of release" not in caplog.text
 
 

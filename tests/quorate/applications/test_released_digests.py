@@ -32,6 +32,7 @@ def task_of(declaration: dict[str, Any]) -> DeclaredTaskRequest:
     return msgspec.json.decode(msgspec.json.encode(declaration["task"]), type=DeclaredTaskRequest)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("annotation", released.annotations())
 def test_an_annotation_keeps_its_digests(annotation: str) -> None:
     ours = released.declaration_of(annotation)
@@ -52,6 +53,7 @@ def test_an_annotation_agrees_with_fewer_recorded_shapes(key: tuple[str, str]) -
         assert ours["task"][part] == theirs["task"][part]
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("key", [key for key in RECORDED if key[1] != LATEST], ids=", ".join)
 def test_unchanged_code_fits_what_other_libraries_have_declared(key: tuple[str, str]) -> None:
     new = task_of(released.declaration_of(key[0]))
@@ -93,6 +95,7 @@ def use_recorded_contract(app: Scheduler, recorded: dict[str, Any]) -> None:
     )
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("releases", [("v1", "v2"), (None, None)])
 @pytest.mark.parametrize(
     ("annotation", "release", "value"),

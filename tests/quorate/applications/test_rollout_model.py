@@ -231,12 +231,14 @@ class Oracle:
         self.check_drain()
 
 
+@pytest.mark.oracle
 @pytest.mark.parametrize("seed", first(4, range(1_000)))
 @simulation(nodes=3, **SETTINGS)
 async def test_a_history_of_rollouts(cluster: ObservedCluster, seed: int) -> None:
     await judge(cluster, Rollout(cluster, seed))
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     "seed", first(3, dict.fromkeys([KILLED_IN_ROLLBACK, MANY_UNPROMOTED, *range(500)]))
 )

@@ -176,6 +176,8 @@ async def check_world(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
         pytest.fail("\n".join(world.faults), pytrace=False)
 
 
+@pytest.mark.oracle
+@pytest.mark.in_ci
 @pytest.mark.parametrize("seed", [100, 1, 170, 147])  # one for each of the WAYS
 async def test_functions_that_change(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     await check_world(seed, monkeypatch)

@@ -64,7 +64,7 @@ async def test_a_schedule_goes_on_after_a_failed_run() -> None:
         async def alert(job: Any) -> None:
             done.append("alert")
 
-        @app.every("1m", on_failure=alert)
+        @app.every("10s", on_failure=alert)
         @app.task()
         async def load(ctx: Context) -> None:
             rows = await ctx.run("fetch", lambda: next(feeds, ["later"]))
@@ -73,7 +73,7 @@ async def test_a_schedule_goes_on_after_a_failed_run() -> None:
             await ctx.run("store", done.extend, rows)
 
     async with running("node", declare):
-        await asyncio.sleep(200)
+        await asyncio.sleep(35)
     assert done[:3] == ["alert", "a", "b"]
 
 

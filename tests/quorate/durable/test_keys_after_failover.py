@@ -112,9 +112,9 @@ async def test_a_relaunched_run_keeps_its_keys(tmp_path: Path, is_workflow: bool
 
         if is_workflow:
             (flow := app.workflow("billing")).task(name="bill")(bill)
-            app.every("1m", id="billing")(flow)
+            app.every("20s", id="billing")(flow)
         else:
-            app.every("1m", id="billing")(app.task(name="bill")(bill))
+            app.every("20s", id="billing")(app.task(name="bill")(bill))
         return app
 
     async with serving(app := scheduled_app(), tmp_path / "old"), Worker(app):
@@ -123,11 +123,11 @@ async def test_a_relaunched_run_keeps_its_keys(tmp_path: Path, is_workflow: bool
     shutil.copytree(tmp_path / "old", tmp_path / "new")
 
     async with serving(app := scheduled_app(), tmp_path / "old"), Worker(app):
-        for _ in range(70):
+        for _ in range(30):
             await asyncio.sleep(0 if keys else 1)
     async with serving(app := scheduled_app(), tmp_path / "new"), Worker(app):
         await asyncio.sleep(5)
         await app.client.schedules.trigger("billing")
-        await asyncio.sleep(60)
+        await asyncio.sleep(20)
     lost, relaunched, triggered, following, *_ = keys
     assert lost == relaunched and len({lost, triggered, following}) == 3

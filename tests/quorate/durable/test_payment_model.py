@@ -252,6 +252,8 @@ def test_the_audit_finds_a_wrong_preview(claim: Previewed, charge: int, faults: 
 
 
 # A simulated kill cannot close the coroutine of a job that has not begun.
+@pytest.mark.oracle
+@pytest.mark.in_ci
 @pytest.mark.filterwarnings("ignore:coroutine 'AttemptTasks.* was never awaited")
 @pytest.mark.parametrize("seed", first(len(TELLING_SEEDS), SEEDS))
 @simulation(**SETTINGS)

@@ -90,6 +90,8 @@ async def wrong_results(seed: int, monkeypatch: pytest.MonkeyPatch) -> str:
     return report and f"seed {seed}:\n{report}"
 
 
+@pytest.mark.oracle
+@pytest.mark.in_ci
 @pytest.mark.parametrize("seed", first(2, [1197, 0, 1]))
 async def test_random_functions_under_faults(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert await run_world(seed, monkeypatch) == ""

@@ -117,6 +117,7 @@ def test_all_forms_mean_the_same_in_plain_asyncio() -> None:
             assert run_virtual(expected(case)) == run_virtual(expected(simple)), case
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(("seed", "weather"), [*enumerate(WEATHERS)])
 def test_random_structures(seed: int, weather: str) -> None:
     check_world(seed, weather)

@@ -275,7 +275,7 @@ async def test_a_retry_refunds_an_order_that_was_cancelled_during_an_outage(shop
 
     await shop.begin(order)
     await shop.job.cancel()
-    await asyncio.sleep(120)
+    await shop.site.until_all_jobs_end()
     assert (await shop.job.status(), shop.done) == ("failed", ["reserve", "release"])
     is_down = False
     for options in {"from_step": "reserve"}, {"payload": {}}:

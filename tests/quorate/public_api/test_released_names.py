@@ -146,6 +146,7 @@ def _fault(line: str, names: dict[str, Any]) -> str:
     return "; ".join(_lost(before, _arguments(value))) if before else ""
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("module", MODULES)
 def test_released_names_and_arguments_still_exist(module: str) -> None:
     if module in OPTIONAL_PACKAGES:

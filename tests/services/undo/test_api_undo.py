@@ -188,10 +188,11 @@ async def test_a_job_counts_as_not_restored_even_if_its_reason_has_no_room(
 
 
 async def test_the_list_has_pages_and_a_search(api: Api) -> None:
+    queues = [f"q-{number:03}" for number in range(503)]
+    await api("POST", "/v1/jobs/batch", {"jobs": [{"name": "t", "queue": each} for each in queues]})
     undo_ids = []
-    for number in range(503):
-        await api.submit(queue=f"q-{number:03}")
-        selection = {"filter": {"queue": f"q-{number:03}"}}
+    for queue in queues:
+        selection = {"filter": {"queue": queue}}
         undo_ids.append((await api("POST", "/v1/jobs/cancel", selection)).json["undo"])
     async with Client(api.url) as client:
         assert [each.id for each in await client.undo.list()] == undo_ids[::-1]
