@@ -18,10 +18,17 @@ from chaos.live.processes import ROOT, LocalCluster, free_ports
 from quorate import SyncClient
 from quorate.clients.sync import LoopThread
 from tests.e2e.conftest import FLAGS, SHORT_TTL
+from tests.e2e.forked_programs import forking
 
 from .relay import Relay
 
 PATIENCE = 90
+CELERY_MODULES = (
+    *("celery.bin.celery", "celery.apps.worker", "celery.apps.beat", "celery.worker.consumer"),
+    *("celery.app.amqp", "celery.app.control", "celery.app.events", "celery.app.log"),
+    *("celery.concurrency.prefork", "celery.concurrency.thread", "celery.worker.components"),
+    "quorate.broker",
+)
 
 
 def until[T](condition: Callable[[], T], seconds: float = PATIENCE) -> T:
@@ -131,6 +138,13 @@ class Project:
         self.app.close()
         for log in sorted(self.folder.glob("celery-*.log")) if self.client else ():
             print(log.name, log.read_text()[-3000:])  # Pytest shows it for a failed test.
+
+
+@pytest.fixture(scope="module")
+def forked_celery(forked: None, request: pytest.FixtureRequest) -> Iterator[None]:
+    """Like `forked`, with Celery imported too. Workers on gevent still are new interpreters."""
+    with forking(request, *CELERY_MODULES):
+        yield
 
 
 @pytest.fixture(scope="package")

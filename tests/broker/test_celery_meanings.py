@@ -27,7 +27,7 @@ from .programs import running_redis
 from .project import make_app
 from .relay import Relay
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked_celery")]
 
 
 @pytest.fixture

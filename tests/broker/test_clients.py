@@ -34,7 +34,7 @@ from quorate.contrib.broker.cluster import Address, Cluster, ConnectionFailed
 from .conftest import PATIENCE, Project, until
 from .project import make_app
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked_celery")]
 
 
 def test_the_parts_of_a_url() -> None:

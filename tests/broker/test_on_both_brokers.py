@@ -14,7 +14,7 @@ pytest.importorskip("celery")
 from .conftest import PATIENCE, Project, until
 from .programs import running_redis
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked_celery")]
 
 
 @pytest.fixture(params=["quorate", pytest.param("redis", marks=pytest.mark.nightly)])

@@ -19,7 +19,7 @@ from kombu.exceptions import OperationalError
 
 from .conftest import PATIENCE, Nodes, Project, until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked_celery")]
 
 
 @pytest.fixture(scope="module", params=["prefork", "threads", "gevent", "solo"])

@@ -18,7 +18,7 @@ from quorate.contrib.broker import beat
 
 from .conftest import PATIENCE, Project, running_nodes, until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked_celery")]
 
 SCHEDULE = {"tick": {"task": "record", "args": ["tick"], "schedule": 1.0}}
 

@@ -13,7 +13,7 @@ from celery.exceptions import TaskRevokedError, WorkerLostError
 
 from .conftest import PATIENCE, Project, running_nodes, until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked_celery")]
 
 
 @pytest.mark.counts_work

@@ -136,11 +136,11 @@ class ForkServer:
                 begun.set_exception(RuntimeError("the process that starts nodes has ended"))
 
 
-def preload() -> None:
+def preload(further_modules: Sequence[str] = (), further_packages: Sequence[str] = ()) -> None:
     """Imports the modules of nodes, workers and the command line, so that forks need not."""
     gc.disable()
-    names = [*IMPORTED]
-    for name in IMPORTED_PACKAGES:
+    names = [*IMPORTED, *further_modules]
+    for name in (*IMPORTED_PACKAGES, *further_packages):
         found = pkgutil.walk_packages(importlib.import_module(name).__path__, f"{name}.")
         names += [module.name for module in found if not module.name.endswith("__main__")]
     for name in names:
