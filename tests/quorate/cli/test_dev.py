@@ -22,6 +22,8 @@ from quorate.cli.options import UsageError
 from quorate.cli.processes import dev_cluster
 from quorate.cli.processes.dev_cluster import lines_of
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -55,7 +57,8 @@ async def test_dev_goes_on_when_one_node_is_killed_and_ends_with_the_last(tmp_pa
 
     async with asyncio.timeout(100):
         await said("3 nodes and 0 workers run")
-        nodes = children_of(process.pid)
+        # The fork server is a child too, but only the nodes lead their own sessions.
+        nodes = [pid for pid in children_of(process.pid) if os.getsid(pid) == pid]
         os.kill(nodes[0], signal.SIGKILL)
         await said("was killed; the others keep running. To start it again:")
         await said("cluster.main --listen 127.0.0.1:")

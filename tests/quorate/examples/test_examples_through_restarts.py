@@ -15,6 +15,9 @@ import pytest
 
 from quorate import Client, JobView
 from quorate.testing import local_node
+from tests.e2e.fork_client import startup_variables
+
+pytestmark = pytest.mark.usefixtures("forked")
 
 ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "examples"
@@ -139,6 +142,7 @@ CASES = {
 @asynccontextmanager
 async def running_worker(folder: Path, url: str, grace: float) -> AsyncIterator[Any]:
     variables = {
+        **startup_variables(os.environ),
         "PATH": os.environ["PATH"],
         "PYTHONPATH": f"{ROOT}:{EXAMPLES}:{folder}",
         "QUORATE_NODES": url,
