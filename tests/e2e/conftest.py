@@ -7,10 +7,11 @@ processes" of docs/understand/contribute.md lists the rules.
 import asyncio
 import sys
 from asyncio.subprocess import PIPE
-from collections.abc import AsyncIterator, Generator
+from collections.abc import AsyncIterator, Generator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import aiohttp
 import pytest
@@ -48,8 +49,11 @@ def pytest_runtest_makereport(
 
 
 @pytest.fixture(autouse=True, scope="module")
-def quick_processes(forked: None) -> None:
-    """All tests of this folder start their nodes and workers as forks."""
+def quick_processes(forked: None) -> Iterator[None]:
+    """All tests of this folder start their nodes and workers as forks. They also poll less often
+    than the benchmarks, which measure how long they wait."""
+    with patch.object(LocalCluster, "poll_s", 0.05):
+        yield
 
 
 @pytest.fixture

@@ -18,12 +18,13 @@ from chaos.live.power.fork_server import PR_SET_CHILD_SUBREAPER
 from chaos.live.processes import NODE, ROOT
 
 PROGRAMS = ROOT / "chaos" / "live" / "programs"
-NODES = (str(NODE), str(PROGRAMS / "faulty_node.py"))
+NODES = (str(NODE), *map(str, PROGRAMS.glob("*_node.py")))
 
 
 def startup_variables(env: Mapping[str, str]) -> dict[str, str]:
     """Returns the variables that take effect only when an interpreter starts."""
-    prefixes = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "SSL_", "QUORATE_SECRET_MARKER")
+    read_on_import = ("QUORATE_SECRET_MARKER", "QUORATE_DEV_MARK")
+    prefixes = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "SSL_", *read_on_import)
     names = env.keys() - {"PYTHONPATH", "PYTHONUNBUFFERED"}  # A fork applies these two.
     return {name: env[name] for name in names if env[name] and name.startswith(prefixes)}
 

@@ -3,12 +3,12 @@
 Imports are most of the cost of a short-lived process. In a module that uses the fixture `forked`,
 `subprocess` and `asyncio` start `sys.executable` as a fork, whether the test or the code under test
 asks for it. Such a fork is a real child of the test's process, so pipes, signals and exit codes
-work as usual. Its own children start as new interpreters, except those of `quorate dev` and of the
-programs of `chaos` and `bench`. A program that needs other interpreter options or another release
-of Quorate also starts as a new interpreter.
+work as usual. Its own children start as new interpreters, except those of the few programs that
+`starts_many_children` lists, such as `quorate dev`. A program that needs other interpreter options
+or another release of Quorate also starts as a new interpreter.
 
 A fork has the server's modules, hash seed and entries in /proc. Do not use the fixture to test what
-a program imports, or a variable that it reads during its imports.
+a program imports, how much memory it needs, or a variable that it reads during its imports.
 
 Forks of `node.py` skip the long wait for their first election; `quick_elections.py` explains how.
 """

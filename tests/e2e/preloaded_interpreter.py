@@ -65,11 +65,10 @@ def keep_only(files: dict[int, int]) -> None:
     os.closerange(above, 65_536)
 
 
-def starts_clusters(argv: list[str]) -> bool:
+def starts_many_children(argv: list[str]) -> bool:
     match argv[1:]:
-        case ["-m", module, *arguments]:
-            is_dev = module == "quorate" and arguments[:1] == ["dev"]
-            return is_dev or module.startswith(("chaos.", "bench."))
+        case ["-m", "quorate", "dev" | "drill", *_] | ["-m", "chaos.live.tables", *_]:
+            return True
     return False
 
 
@@ -109,7 +108,7 @@ def run_with_own_server(program: Program) -> None:
 
 def start(program: Program) -> None:
     argv, _, _ = program
-    if starts_clusters(argv):
+    if starts_many_children(argv):
         run_with_own_server(program)
         return
     with without_finalization() if is_short_command(argv) else nullcontext():
