@@ -13,10 +13,12 @@ DAY = timedelta(days=1)
 
 
 class SecuredCluster(LocalCluster):
-    """Its three nodes share one certificate. `tls` is the context for their clients."""
+    """Its nodes share one certificate. `tls` is the context for their clients."""
 
-    def __init__(self, folder: Path, flags: Sequence[str], authority: Pair | None = None) -> None:
-        places = loopback_places(3)
+    def __init__(
+        self, folder: Path, flags: Sequence[str], authority: Pair | None = None, nodes: int = 3
+    ) -> None:
+        places = loopback_places(nodes)
         authority = authority or make_authority(730 * DAY)
         pair = issue(authority, [place.raft for place in places], ["127.0.0.1"], 365 * DAY)
         files = {

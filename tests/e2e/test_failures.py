@@ -13,10 +13,12 @@ from chaos.live.judge.health import equal_digests
 from chaos.live.processes import LocalCluster
 from quorate import Client, Handle, JobRequest
 from tests.e2e.conftest import SHORT_TTL, TASKS, insist
+from tests.nightly import size
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 BATCH = 500
+SUBMISSIONS = size(4_000, 20_000)
 
 
 def quick_jobs(count: int) -> list[JobRequest]:
@@ -101,7 +103,7 @@ async def test_a_late_answer_of_a_lost_worker_is_refused(
 
 
 @pytest.mark.counts_work
-async def test_all_nodes_killed_at_once_in_the_middle_of_20000_submissions(
+async def test_all_nodes_killed_at_once_in_the_middle_of_many_submissions(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     acknowledged: list[str] = []
@@ -109,10 +111,10 @@ async def test_all_nodes_killed_at_once_in_the_middle_of_20000_submissions(
 
     async def submit() -> None:
         async with Client(cluster.urls) as submitter:
-            for _ in range(20_000 // BATCH):
+            for _ in range(SUBMISSIONS // BATCH):
                 handles = await submitter.submit_many(quick_jobs(BATCH))
                 acknowledged.extend(handle.id for handle in handles)
-                if len(acknowledged) >= 10_000:
+                if len(acknowledged) >= SUBMISSIONS // 2:
                     half_way.set()
 
     submitting = asyncio.create_task(submit())
@@ -121,7 +123,9 @@ async def test_all_nodes_killed_at_once_in_the_middle_of_20000_submissions(
     await cluster.kill_all_nodes()
     assert submitting.cancel(), submitting  # it would go on when the nodes are back
     await asyncio.wait([submitting, waiting])
-    assert 10_000 <= len(acknowledged) < 20_000, "the kill did not come in the middle"
+    assert SUBMISSIONS // 2 <= len(acknowledged) < SUBMISSIONS, (
+        "the kill did not come in the middle"
+    )
     await cluster.start_nodes()
     await cluster.worker("w1", TASKS, slots=200, env={"E2E_FOLDER": str(tmp_path)})
     async with Client(cluster.urls) as client:

@@ -5,20 +5,26 @@ from pathlib import Path
 
 import pytest
 
-from chaos.live.processes import LocalCluster, NodeChild, loopback_places
+from chaos.live.processes import NODE, LocalCluster, NodeChild, loopback_places
 from quorate import Client, JobRequest
 from tests.e2e.conftest import FLAGS, TASKS
-from tests.e2e.history_checks import BATCH, JOBS, PAYLOAD, TEXT, digest_of, is_complete
+from tests.e2e.fork_client import PROGRAMS
+from tests.e2e.history_checks import BATCH, PAYLOAD, TEXT, digest_of, is_complete
+from tests.nightly import size
 
 pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
-# Each half writes more than the 32 MiB of journal that nodes keep for lagging peers. Once a
-# snapshot covers the first half, a node that joins gets that snapshot instead of the log.
+# Each half writes more than the journal that nodes keep for lagging peers, which is 32 MiB in the
+# full run. Once a snapshot covers the first half, a node that joins gets that snapshot instead of
+# the log.
+JOBS = size(400, 2_000)
+PROGRAM = NODE if JOBS == 2_000 else PROGRAMS / "short_journal_node.py"
 
 
 async def test_finished_jobs_survive_snapshots_and_the_death_of_all_nodes(tmp_path: Path) -> None:
-    flags = [*FLAGS, "--snapshot-journal-mb", "8"]
-    async with LocalCluster(tmp_path, flags=flags) as cluster, Client(cluster.urls) as client:
+    flags = [*FLAGS, "--snapshot-journal-mb", str(size(2, 8))]
+    cluster = LocalCluster(tmp_path, flags=flags, program=PROGRAM)
+    async with cluster, Client(cluster.urls) as client:
         await cluster.worker("w1", TASKS, slots=100)
         ids = await run_half(cluster, client)
         half_index = (await cluster.get("/v1/cluster", await cluster.leader()))["commit_index"]

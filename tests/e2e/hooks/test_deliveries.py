@@ -15,10 +15,11 @@ import pytest
 
 from chaos.live.processes import LocalCluster
 from tests.e2e.conftest import insist
+from tests.nightly import size
 
 pytestmark = [pytest.mark.counts_work, pytest.mark.real]
 
-COUNT, SENDERS, KILLS = 300, 8, 2
+COUNT, SENDERS, KILLS = size(150, 300), 8, 2
 SECRET = "what only the sender knows"
 
 

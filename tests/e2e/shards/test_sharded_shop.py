@@ -1,6 +1,7 @@
-"""A sharded shop on cells of three nodes, with TLS, API keys, an outbox and mailboxes."""
+"""A sharded shop on several cells, with TLS, API keys, an outbox and mailboxes."""
 
 import asyncio
+import math
 import sqlite3
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
@@ -17,12 +18,16 @@ from quorate.utils.child_processes import stop_children
 from quorate.wire.public_ids import CELL_SHIFT
 from tests.e2e.conftest import FLAGS, quorate
 from tests.e2e.shards import sharded_tasks
+from tests.nightly import size
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 pytestmark = pytest.mark.real
 
 TARGET = "tests.e2e.shards.sharded_tasks:app"
 CUSTOMERS = [f"customer{number}" for number in range(12)]
+NODES = {"home": size(1, 3), "c2": 3, "c3": size(1, 3)}  # The test kills the leader of c2.
+# With more traffic, the nodes of a busy machine fall behind until requests time out.
+ORDERS_PER_SECOND = size(2, 20)
 
 
 class Shop:
@@ -41,7 +46,7 @@ class Shop:
     async def start_cell(self, name: str) -> None:
         from bench.secured_cluster import SecuredCluster
 
-        cluster = SecuredCluster(self.folder / name, FLAGS, self.authority)
+        cluster = SecuredCluster(self.folder / name, FLAGS, self.authority, NODES[name])
         self.cells[name] = await self._stack.enter_async_context(cluster)
         if name != "home":
             await quorate("cells", "add", name, cluster.nodes[0].url)
@@ -88,9 +93,10 @@ class Shop:
                 await self._order(2 if has_accounts else 1)
                 if has_accounts:
                     await self._deposit()
-                await asyncio.sleep(0.05)
+                if last_order == math.inf:
+                    await asyncio.sleep(1 / ORDERS_PER_SECOND)
 
-        last_order = float("inf")
+        last_order = math.inf
         async with asyncio.TaskGroup() as group:
             group.create_task(go_on())
             yield
