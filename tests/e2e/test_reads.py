@@ -151,9 +151,9 @@ class Partition:
 
 async def test_a_leader_that_is_cut_off_serves_nothing_it_missed(tmp_path: Path) -> None:
     """The followers elect a new leader while the old one believes it leads. Clients reach both."""
-    hasty = ["--heartbeat-ms", "40", "--election-min-ms", "150", "--election-max-ms", "300"]
-    cluster = LocalCluster(tmp_path, flags=hasty)
+    cluster = LocalCluster(tmp_path, flags=QUICK_FAILOVER)
     old, heir = cluster.nodes[:2]
+    old.argv += ["--election-min-ms", "3000", "--election-max-ms", "4000"]  # It steps down later.
     partition = Partition(cluster, old)
     async with partition.relaying(), cluster:
         for _ in range(2):
