@@ -73,6 +73,10 @@ async def submit_jobs(nodes: str, load: Load) -> int:
     return submitted
 
 
+def _start() -> None:
+    """Makes a process of the pool import this module."""
+
+
 def _submit_in_process(nodes: str, load: Load) -> int:
     return asyncio.run(submit_jobs(nodes, load))
 
@@ -234,6 +238,8 @@ async def measure_deployment(nodes: str, load: Load, processes: int) -> None:
         ProcessPoolExecutor(processes, context) as pool,
     ):
         async with deployed(nodes, cells, Path(folder)) as deployment:
+            # On a busy machine, a process may need longer for its imports than the warm-up lasts.
+            await asyncio.gather(*(loop.run_in_executor(pool, _start) for _ in range(processes)))
             longer = load._replace(seconds=load.seconds + 2 * WARM_UP_S)
             callers = [
                 loop.run_in_executor(pool, _submit_in_process, nodes, longer)

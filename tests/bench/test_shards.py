@@ -6,7 +6,7 @@ import pytest
 
 from bench import shards
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300), pytest.mark.usefixtures("forked")]
 
 
 async def test_jobs_go_straight_to_their_cells_and_the_capacity_is_called_a_calculation(
@@ -19,8 +19,12 @@ async def test_jobs_go_straight_to_their_cells_and_the_capacity_is_called_a_calc
     assert "Calculated, not measured" in printed
 
 
-async def test_an_existing_deployment_is_measured(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_an_existing_deployment_is_measured(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shards, "WARM_UP_S", 0)
+    load = shards.Load(seconds=5, callers=4, rate=20)  # It outlasts a stall of two seconds.
     async with shards.local_cells(2, 1) as (deployment, _):
-        await shards.measure_deployment(deployment.nodes, shards.Load(2, 4, rate=100), 1)
+        await shards.measure_deployment(deployment.nodes, load, 1)
     rates = re.findall(r"(?:submitted|completed): ([\d,]+) jobs/s", capsys.readouterr().out)
     assert len(rates) == 2 and "0" not in rates
