@@ -5,6 +5,7 @@ import json
 import re
 import shutil
 import subprocess
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -36,6 +37,7 @@ pytestmark = [
 ]
 
 
+@cache
 def alerts() -> list[dict[str, str]]:
     (group,) = yaml.safe_load(RULES.read_text())["groups"]
     rules: list[dict[str, str]] = group["rules"]
@@ -49,9 +51,7 @@ def named_metrics(expression: str) -> set[str]:
 
 
 def promtool(*words: str, text: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run(
-        ["promtool", *words], input=text, capture_output=True, check=False, timeout=60
-    )
+    return subprocess.run(["promtool", *words], input=text, capture_output=True, check=False)
 
 
 async def test_metrics_are_well_formed_and_all_that_alerts_ask_for() -> None:
@@ -70,10 +70,23 @@ async def test_metrics_are_well_formed_and_all_that_alerts_ask_for() -> None:
     assert named <= exported | OPTIONAL, "an alert asks for a metric that no node has"
 
 
-def test_every_alert_was_seen_firing() -> None:
-    ended = promtool("test", "rules", str(FIRING))
-    assert ended.returncode == 0, (ended.stdout + ended.stderr).decode()
-    tests = yaml.safe_load(FIRING.read_text())["tests"]
+def test_every_alert_was_seen_firing(tmp_path: Path) -> None:
+    """promtool evaluates all rules at each step of each test, which is slow. So a test gets only
+    the rules of the alerts that it checks."""
+    suite = yaml.safe_load(FIRING.read_text())
+    tests = suite["tests"]
+    files = []
+    for number, test in enumerate(tests):
+        checked = {case["alertname"] for case in test["alert_rule_test"]}
+        rules = [rule for rule in alerts() if rule["alert"] in checked]
+        rule_file, test_file = tmp_path / f"rules-{number}.yml", tmp_path / f"test-{number}.yml"
+        rule_file.write_text(yaml.safe_dump({"groups": [{"name": "quorate", "rules": rules}]}))
+        test_file.write_text(
+            yaml.safe_dump(suite | {"rule_files": [rule_file.name], "tests": [test]})
+        )
+        files.append(str(test_file))
+    for ended in promtool("check", "rules", str(RULES)), promtool("test", "rules", *files):
+        assert ended.returncode == 0, (ended.stdout + ended.stderr).decode()
     seen = {
         case["alertname"]
         for test in tests
