@@ -307,8 +307,10 @@ def test_the_django_and_flask_projects(tmp_path: Path) -> None:
     for name, code in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(code, encoding="utf-8")
+    # To rewrite assertions, pytest would compile all of Quorate again.
+    options = ["-q", "--assert=plain", "-p", "no:schemathesis", "--rootdir", "."]
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:schemathesis", "--rootdir", ".", "tests"],
+        [sys.executable, "-m", "pytest", *options, "tests"],
         cwd=tmp_path,
         env={
             **os.environ,

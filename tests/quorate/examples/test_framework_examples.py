@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -154,6 +155,9 @@ async def test_sentry(
     sentry_sdk = pytest.importorskip("sentry_sdk")
     events: list[dict[str, Any]] = []
     monkeypatch.setenv("SENTRY_DSN", "https://key@sentry.invalid/1")
+    # By default, Sentry imports every installed framework, which takes a quarter of a minute.
+    without_frameworks = partial(sentry_sdk.init, auto_enabling_integrations=False)
+    monkeypatch.setattr(sentry_sdk, "init", without_frameworks)
     worker = importlib.import_module("sentry_worker")
 
     class Kept(sentry_sdk.Transport):  # type: ignore[misc,name-defined]

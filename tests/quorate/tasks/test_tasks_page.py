@@ -71,7 +71,8 @@ def test_the_small_services_pass_their_tests(tmp_path: Path) -> None:
         "PYTEST_ADDOPTS": "-q -p no:cacheprovider -p no:schemathesis",
     }
     options = ("--rootdir", ".", "-o", "asyncio_default_fixture_loop_scope=function")
-    command = [sys.executable, "-m", "pytest", *options, "."]
+    # To rewrite assertions, pytest would compile all of Quorate again.
+    command = [sys.executable, "-m", "pytest", "--assert=plain", *options, "."]
     done = subprocess.run(
         command, check=False, env=env, cwd=tmp_path, capture_output=True, text=True
     )
