@@ -7,7 +7,12 @@ import pytest
 
 from chaos.live.processes import ROOT
 
-pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.counts_work,
+    pytest.mark.real,
+    pytest.mark.timeout(300),
+    pytest.mark.usefixtures("forked"),
+]
 
 
 def test_a_killed_load_has_every_row_once() -> None:
