@@ -8,6 +8,7 @@ import pytest
 
 from quorate import Client, Scheduler
 from quorate.cli import main
+from tests.nightly import size
 from tests.quorate.application_site import Site, site
 from tests.quorate.applications.pipeline_steps import admit, code, replace_workers, roll_out
 
@@ -81,9 +82,10 @@ async def test_a_run_that_began_after_the_admission_makes_a_strict_promotion_red
 async def test_with_the_option_the_run_finishes_and_the_schedule_goes_on(site: Site) -> None:
     await replace_workers_during_a_run(site, continues=True)
     assert await unfit(site, "2", accept="skipped:sales") == {}
-    await asyncio.sleep(12 * 60 + 30)
+    runs = size(1, 12)
+    await asyncio.sleep(runs * 60 + 30)
     assert site.ran[:2] == ["extract", "load"]
-    assert site.ran.count("report") == 12
+    assert site.ran.count("report") == runs
 
 
 async def test_a_release_without_the_option_strands_what_its_predecessor_continued(

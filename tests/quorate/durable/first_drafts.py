@@ -35,9 +35,9 @@ async def running(
 
 async def outcome(app: Scheduler, job: Any) -> Any:
     """Returns the job's result, the type of its error, or "stopped" if it or a job below it has."""
-    for _ in range(5):
+    for _ in range(2):
         try:
-            async with asyncio.timeout(12):  # A stopped job is tried again after ten seconds.
+            async with asyncio.timeout(30):
                 return await job.result()
         except JobFailed as error:
             return error.error_type

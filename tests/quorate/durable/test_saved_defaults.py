@@ -254,14 +254,14 @@ async def test_a_job_keeps_the_arguments_of_its_checkpoint(shop: Shop, sizes: li
             seen.append(dict(export, limit=limit))
             if size >= sizes[-1]:
                 ctx.checkpoint(len(seen))
-            raise RetryLater(60)
+            raise RetryLater(10)
 
         return order
 
     await begin(shop, release(2), {"export": {}})
     for size in (4, 8):
         await shop.deploy(release(size))
-        await asyncio.sleep(65)
+        await asyncio.sleep(9)
     file_id = seen[0]["file_id"]
     assert seen == [
         {"file_id": file_id, "page_size": size, "path": f"{size}/{file_id}", "limit": size}
@@ -530,7 +530,7 @@ async def test_any_code_of_a_model_makes_its_value_once(shop: Shop, made_in: str
 
     async def order(payment: kind, ctx: Context) -> None:
         await ctx.run("before", seen.append, payment.ref)
-        await ctx.sleep("pause", "1h")
+        await ctx.sleep("pause", "5s")
         await ctx.run("after", seen.append, payment.ref)
 
     await begin(shop, order, {"payment": {}})

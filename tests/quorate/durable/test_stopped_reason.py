@@ -10,6 +10,7 @@ from quorate import Context, ResultTimeout, Scheduler
 from quorate.cli import main
 from quorate.errors import QuorateError
 from quorate.testing import eager
+from tests.nightly import size
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
 CAUSE = r"has stopped.*KeyError: 'typo'"
@@ -138,6 +139,6 @@ async def test_a_counted_repair_covers_a_stopped_job_that_was_tried_again(shop: 
     send = shop.site.client.transport.json
     body = {"ids": [job.id], "payload": {"item": 1}, "keep_steps": True}
     dry_run = await send("POST", "/v1/dlq/replay", {**body, "dry_run": True})
-    await asyncio.sleep(700)
+    await asyncio.sleep(size(35, 700))
     answer = await send("POST", "/v1/dlq/replay", {**body, "counted": dry_run["counted"]["token"]})
     assert answer["count"] == 1

@@ -8,12 +8,15 @@ import pytest
 from first_drafts import running
 
 from quorate import Context, Retry, Scheduler, SyncContext
+from quorate.worker import runner
+
+HANG_SECONDS = 20
 
 
 async def hang() -> None:
     """Ignores every stop, like blocking code, until the worker has abandoned the attempt."""
     loop = asyncio.get_running_loop()
-    end = loop.time() + 120
+    end = loop.time() + HANG_SECONDS
     while loop.time() < end:
         with suppress(asyncio.CancelledError):
             await asyncio.sleep(5)
@@ -26,7 +29,8 @@ async def problem_kinds(app: Scheduler) -> list[str]:
 
 @pytest.mark.parametrize("place", ["after the steps", "between the steps", "before the steps"])
 @pytest.mark.parametrize("end", ["timeout", "cancelled", "deadline"])
-async def test_a_hang_outside_steps(place: str, end: str) -> None:
+async def test_a_hang_outside_steps(place: str, end: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "HUNG_SECONDS", 3.0)
     refunds: list[int] = []
 
     async def order(ctx: Context) -> None:
@@ -48,7 +52,7 @@ async def test_a_hang_outside_steps(place: str, end: str) -> None:
             await job.cancel()
         ended = await job.wait(900)
         is_reported = "undo_failed" in await problem_kinds(app)
-        await asyncio.sleep(120)
+        await asyncio.sleep(HANG_SECONDS)
     if place == "before the steps":
         assert (refunds, is_reported) == ([], True)
     else:

@@ -82,7 +82,7 @@ async def test_submitted_work_fails_if_its_submitter_has_no_undo(place: str, how
 async def test_submitted_work_fails_once_its_submitter_has_ended() -> None:
     async with running("node", shop("never", [])) as app:
         assert await outcome(app, await app.submit("order")) is None
-        await asyncio.sleep(700)
+        await asyncio.sleep(60)
         (failed,) = (await app.client.jobs.list(status="failed")).items
     assert failed.error_type == "KeyError"
 

@@ -23,7 +23,9 @@ async def shop() -> AsyncIterator[Shop]:
         yield found
 
 
-def trial(shop: Shop, wait: str, change: str = "", replays: list[str] | None = None) -> Any:
+def trial(
+    shop: Shop, wait: str, change: str = "", replays: list[str] | None = None, seconds: int = 300
+) -> Any:
     async def order(ctx: Context) -> str:
         if replays is not None:
             replays.append(ctx.job_id)
@@ -32,7 +34,7 @@ def trial(shop: Shop, wait: str, change: str = "", replays: list[str] | None = N
             ctx.removed("trial")
             return "no trial"
         is_sleep = wait == "sleep"
-        work = ctx.sleep("trial", 300) if is_sleep else ctx.call("trial", "other", queue="none")
+        work = ctx.sleep("trial", seconds) if is_sleep else ctx.call("trial", "other", queue="none")
         tasks: list[asyncio.Task[Any]] = [asyncio.create_task(work)]
         if change == "race":
             ctx.added("cancel")
@@ -61,11 +63,11 @@ async def test_a_removed_wait_ends_with_the_rollout(shop: Shop, wait: str) -> No
 
 
 async def test_a_replay_does_not_change_the_queue_timeout(shop: Shop) -> None:
-    await shop.begin(trial(shop, "sleep"), queue_timeout=30)
-    await shop.deploy(trial(shop, "sleep"))
+    await shop.begin(trial(shop, "sleep", seconds=20), queue_timeout=30)
+    await shop.deploy(trial(shop, "sleep", seconds=20))
     await asyncio.sleep(5)
     await shop.stop()
-    await asyncio.sleep(350)
+    await asyncio.sleep(50)
     assert "has failed (expired)" in await shop.why()
 
 
@@ -88,7 +90,7 @@ async def test_a_message_comes_before_the_replays_of_a_rollout(
     await jobs[-1].send(None)
     assert await jobs[-1].result(timeout=200) == "cancelled"
     assert replays.index(jobs[-1].id) - before < 8
-    await asyncio.sleep(200)
+    await asyncio.sleep(70)
     assert {*replays} == {job.id for job in jobs}
 
 

@@ -25,7 +25,7 @@ def of_thread(ctx: SyncContext) -> dict[str, str]:
 
 
 async def of_step(ctx: Context) -> dict[str, str]:
-    await ctx.sleep((await ctx.metadata())["order"], "2m")
+    await ctx.sleep((await ctx.metadata())["order"], "75s")
     return await ctx.run("read", ctx.metadata)
 
 
@@ -35,7 +35,7 @@ async def test_the_jobs_of_an_encrypted_tenant_read_it(protocol: Any) -> None:
         tasks = [app.task()(each) for each in (of_coroutine, of_thread, of_step)]
         async with Worker(app, protocol=protocol):
             jobs = [await task.submit(metadata=ORDER) for task in tasks]
-            await asyncio.sleep(90)
+            await asyncio.sleep(70)
             assert [each.verdict for each in await replay_jobs(app)] == ["resumes"]
             assert [await job.result() for job in jobs] == [ORDER] * 3
             assert await (await tasks[0].submit()).result() == {}

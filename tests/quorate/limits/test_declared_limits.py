@@ -152,28 +152,28 @@ async def test_an_override_of_a_rate_and_its_removal_grant_no_new_burst(
     site: Site, on: str
 ) -> None:
     service = Service()
-    rate: dict[str, Any] = {"rate": "20/h", "burst": 3}
+    rate: dict[str, Any] = {"rate": "20/3m", "burst": 3}
     app = calling(site.app(), service, keys=BY_CUSTOMER, **(rate if on == "task" else {}))
     if on != "task":
         app.limit("customer", **rate)
     await site.start(app)
     subject = ("customer", "c1") if on == "value" else ("customer",)
     await submit(site.client, 20)
-    await asyncio.sleep(10)
+    await asyncio.sleep(1)
     assert len(service.starts) == 3
     if on == "task":
-        await site.client.task_names.change("send", rate="10/h", burst=3)
+        await site.client.task_names.change("send", rate="10/3m", burst=3)
     else:
-        await site.client.limits.set(*subject, rate="10/h", burst=3)
-    await asyncio.sleep(10)
+        await site.client.limits.set(*subject, rate="10/3m", burst=3)
+    await asyncio.sleep(1)
     assert len(service.starts) == 3
-    await asyncio.sleep(3 * 360)
+    await asyncio.sleep(3 * 18)
     assert len(service.starts) == 6
     if on == "task":
         await site.client.task_names.change("send", rate=None)
     else:
         await site.client.limits.delete(*subject)
-    await asyncio.sleep(10)
+    await asyncio.sleep(1)
     assert len(service.starts) == 6
 
 

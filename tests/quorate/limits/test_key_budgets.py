@@ -1,7 +1,9 @@
 """Budgets on limit keys, as an application and its operator see them."""
 
 import asyncio
-from contextlib import nullcontext
+import time
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -17,6 +19,8 @@ from quorate import (
 )
 from quorate.errors import TaskDefinitionError, ValidationError
 from quorate.testing import eager
+from quorate.testing.simulation.node_clock import WorldClock
+from quorate.testing.simulation.patched_time import patch_time_module
 from tests.quorate.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
@@ -42,6 +46,16 @@ def metered(app: Scheduler, **budget: Any) -> Any:
     return ask
 
 
+@pytest.fixture
+async def last_minute_of_an_hour() -> AsyncIterator[None]:
+    """Sets the virtual clock, so that an hourly budget is renewed a minute later."""
+    loop: Any = asyncio.get_running_loop()
+    with ExitStack() as stack:
+        start_s = int(time.time()) // 3_600 * 3_600 + 3_540
+        patch_time_module(stack, WorldClock(loop, start_s * 1000), loop.turns)
+        yield
+
+
 async def started(site: Site, **budget: Any) -> Any:
     app = site.app()
     ask = metered(app, **budget)
@@ -59,6 +73,7 @@ async def statuses(site: Site, jobs: list[Any]) -> list[str]:
     return [view.reason or view.status for view in views]
 
 
+@pytest.mark.usefixtures("last_minute_of_an_hour")
 async def test_jobs_start_at_once_until_the_budget_is_spent_and_then_wait(site: Site) -> None:
     ask = await started(site, budget="1000/h")
     jobs = [await ask.submit("ann") for _ in range(5)]
@@ -121,6 +136,7 @@ async def test_a_budget_that_no_task_could_spend_is_refused(site: Site, is_eager
             await site.start(app)
 
 
+@pytest.mark.usefixtures("quick_suspension")
 @pytest.mark.parametrize("is_eager", [False, True])
 @pytest.mark.parametrize(("totals", "charged"), [((100, 100, 100), 100), ((100, 200, 300), 300)])
 async def test_steps_report_the_total_of_the_run_across_resumptions(
@@ -144,7 +160,7 @@ async def test_steps_report_the_total_of_the_run_across_resumptions(
         await site.start(app)
     with eager(app) if is_eager else nullcontext():
         job = await agent.submit("ann")
-        await asyncio.sleep(0 if is_eager else 600)
+        await asyncio.sleep(0 if is_eager else 3)
         await app.client.events.send("approved")
         assert await job.result(timeout=10) > 1
         assert (await app.client.limits.get("customer", "ann")).spent == charged
@@ -410,6 +426,7 @@ async def test_a_cost_of_one_counts(site: Site, way: str) -> None:
     assert await spent(site) == 2
 
 
+@pytest.mark.usefixtures("last_minute_of_an_hour")
 async def test_a_job_that_waits_for_a_held_job_is_no_deadlock(site: Site) -> None:
     app = site.app()
     ask = metered(app, budget="1/h", concurrency=1)
@@ -422,6 +439,7 @@ async def test_a_job_that_waits_for_a_held_job_is_no_deadlock(site: Site) -> Non
     assert await (await twice.submit()).result(timeout=7_200) == ["ann", "ann"]
 
 
+@pytest.mark.usefixtures("last_minute_of_an_hour")
 @pytest.mark.parametrize("permits", [1, 2])
 async def test_jobs_that_wait_for_a_budget_do_not_block_a_lock(site: Site, permits: int) -> None:
     ask = await started(site, budget="400/h")

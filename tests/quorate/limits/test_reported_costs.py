@@ -41,6 +41,7 @@ def limited(site: Site) -> Scheduler:
     return app
 
 
+@pytest.mark.usefixtures("quick_suspension")
 @pytest.mark.parametrize("is_blocking", [False, True])
 async def test_a_replay_does_not_charge_the_history_again(
     site: Site, charged: list[int], is_blocking: bool
@@ -50,7 +51,7 @@ async def test_a_replay_does_not_charge_the_history_again(
     async def chat(ctx: Context) -> int:
         total = 0
         for turn, tokens in enumerate(turns):
-            await ctx.sleep(("pause", turn), "5m")
+            await ctx.sleep(("pause", turn), "5s")
             total += await ctx.run(("model", turn), int, tokens)
             ctx.used("tokens", total)
         return ctx.attempt
@@ -58,7 +59,7 @@ async def test_a_replay_does_not_charge_the_history_again(
     def blocking_chat(ctx: SyncContext) -> int:
         total = 0
         for turn, tokens in enumerate(turns):
-            ctx.sleep(("pause", turn), "5m")
+            ctx.sleep(("pause", turn), "5s")
             total += ctx.run(("model", turn), int, tokens)
             ctx.used("tokens", total)
         return ctx.attempt
