@@ -20,6 +20,8 @@ from quorate.cli.examples import EXAMPLES
 from quorate.testing import local_node
 from tests.quorate.cli.cli_runner import ROOT, typed
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 SHOP = """
 import logging
 

@@ -11,6 +11,8 @@ import pytest
 from quorate import Client
 from quorate.testing import local_node
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 HERE = Path(__file__).parent
 
 

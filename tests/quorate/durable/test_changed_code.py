@@ -31,6 +31,8 @@ from quorate.extend import StepRecords
 from quorate.testing import local_node
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:

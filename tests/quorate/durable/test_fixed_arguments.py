@@ -27,6 +27,8 @@ from quorate.deploys.plan import plan_deploy
 from quorate.testing import local_node, survives_interruptions
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 RULES = {"is_open": True}
 
 

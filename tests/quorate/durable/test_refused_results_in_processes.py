@@ -12,7 +12,7 @@ import pytest
 from quorate import Scheduler, Worker
 from quorate.testing import local_node
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked")]
 
 RELEASE = """
 from ipaddress import IPv4Address

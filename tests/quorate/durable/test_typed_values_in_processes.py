@@ -13,7 +13,7 @@ import pytest
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked")]
 
 SCRIPT = """
 import asyncio

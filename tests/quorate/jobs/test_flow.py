@@ -17,6 +17,8 @@ from quorate.clients.durations import Duration
 from quorate.errors import PayloadInvalid
 from quorate.testing import ContextStub, local_node
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 MODULE = """
 import functools
 from quorate import Context, RetryLater, Scheduler

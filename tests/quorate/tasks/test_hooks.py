@@ -16,6 +16,8 @@ from quorate import Context, Scheduler
 from quorate.application.lifecycle_hooks import HookFailed
 from quorate.errors import TaskDefinitionError
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 MODULE = """
 import json, os
 from quorate import Scheduler

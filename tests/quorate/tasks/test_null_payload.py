@@ -24,6 +24,8 @@ from quorate.wire.parsing.encoded_attributes import (
     mark_explicit_null,
 )
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 MODULE = """
 from quorate import Scheduler
 

@@ -10,7 +10,7 @@ from quorate import Context, Scheduler, Worker
 from quorate.clients.response_types import JobView
 from quorate.testing import local_node
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked")]
 
 app = Scheduler(name="shop")
 

@@ -31,6 +31,8 @@ from quorate.testing import local_node, run_task, survives_interruptions
 from quorate.wire.parsing import value_types as wire_types
 from tests.nightly import size
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 PRICE = Decimal("19.90")
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 

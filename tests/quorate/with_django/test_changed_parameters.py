@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 @pytest.mark.real
 def test_jobs_keep_their_arguments_or_go_to_the_release_that_fits() -> None:

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 PROGRAM = """
 import json
 import django

@@ -12,7 +12,7 @@ import pytest
 
 from quorate import SyncClient
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked")]
 
 
 pytest.importorskip("django", reason="pip install --group hosts")

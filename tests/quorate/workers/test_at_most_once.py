@@ -16,6 +16,8 @@ from quorate import Batch, Context, Scheduler, SyncContext
 from quorate.errors import TaskDefinitionError
 from tests.nightly import first
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 ONCE: dict[str, Any] = {"on_shutdown": "fail", "max_retries": 0}
 RESUMING = ("with_checkpoints", "with_steps")
 

@@ -21,6 +21,8 @@ from tests.quorate.observed_nodes import (
     simulation,
 )
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 LIMIT = {"progress_timeout": 2, "max_retries": 0}
 STALLED = "made no progress within its progress_timeout of 2 s"
 

@@ -14,6 +14,8 @@ from observed_nodes import ObservedCluster, ObservedNode, StartProcess, ended, s
 from quorate import Batch, Client, Context
 from quorate.testing import local_node
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 APART = ["a begins", "a ends", "b begins", "b ends"]
 OVERLAPPING = ["a begins", "b begins", "b ends", "a ends"]
 

@@ -21,6 +21,8 @@ from quorate.worker import ResultsUndelivered
 from quorate.worker.link_interface import LinkLost
 from quorate.worker.websocket_link import WebSocketLink
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 MAILS = [*range(40)]
 KINDS = ("", "process_")
 
