@@ -335,6 +335,7 @@ def test_a_worker_has_one_retry_time_for_clients_old_and_new(monkeypatch: Any) -
     assert [each.client.transport.retry_seconds for each in made] == [300, 2, 300]
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     ("process", "seconds"),
     [("sender", 1), ("starting worker", 5), ("connected worker", 300), ("pool process", 300)],

@@ -36,6 +36,7 @@ except QuorateError as error:
 """
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("script", [ONE_LOOP, CLOSE_DURING_CALL], ids=["one loop", "close"])
 def test_the_client_works_in_green_threads(script: str) -> None:
     code = f"import eventlet\neventlet.monkey_patch()\n{script}"

@@ -38,6 +38,7 @@ def packages_of(program: str) -> set[str]:
     return {name for name in packages if not name.startswith("_")}
 
 
+@pytest.mark.in_ci
 @pytest.mark.real
 @pytest.mark.parametrize("process", PROGRAMS)
 def test_a_process_loads_only_its_recorded_packages(process: str) -> None:

@@ -32,6 +32,7 @@ def charted_cancellations(node: Node) -> int:
     return sum(point.cancelled for point in points if point is not None)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("loses_history", [False, True])
 async def test_charts_and_finished_jobs_survive(tmp_path: Path, loses_history: bool) -> None:
     http, raft = (f"127.0.0.1:{port}" for port in free_ports(2))

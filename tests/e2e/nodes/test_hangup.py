@@ -67,6 +67,7 @@ async def test_the_signal_reloads_and_the_log_has_the_outcome(tmp_path: Path) ->
         await logged(process, 'log_level is now "error"; restart the node to change heartbeat_ms')
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("command", [["node.py"], ["-m", "quorate", "node"]])
 async def test_the_signal_does_not_end_a_node_that_is_starting(
     tmp_path: Path, command: list[str]

@@ -406,6 +406,7 @@ async def test_dev_names_the_port_that_is_taken(observed: ObservedNode) -> None:
     assert f"port {taken} is not free" in ended.err
 
 
+@pytest.mark.in_ci
 @pytest.mark.real
 @pytest.mark.parametrize("by_variable", [False, True])
 async def test_the_worker_points_the_application_at_its_own_nodes(

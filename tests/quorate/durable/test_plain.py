@@ -317,6 +317,7 @@ async def test_a_suspended_function_frees_its_thread(
         assert worker.finished_count == 2
 
 
+@pytest.mark.in_ci
 @pytest.mark.real
 @pytest.mark.parametrize("waits_itself", [False, True])
 async def test_a_function_is_not_suspended_while_one_of_its_threads_is_busy(

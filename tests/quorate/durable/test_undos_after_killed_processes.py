@@ -10,7 +10,7 @@ import pytest
 from quorate import Worker
 from quorate.testing import local_node
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked")]
 
 SHOP = """
 import os, signal, time
@@ -42,6 +42,7 @@ HANG = "time.sleep(60)"
 OUTSIDE_STEPS = "  # outside steps"
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     ("fault", "options", "error_type"),
     [

@@ -110,6 +110,7 @@ def run_pool(folder: Path, files: dict[str, str], change: str = "", **variables:
     return report
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     "files",
     [
@@ -139,6 +140,7 @@ def test_the_files_of_an_ordinary_environment_keep_the_fork_server(tmp_path: Pat
     assert run_pool(tmp_path, files)["first"]["is_fork"]
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     "change",
     [

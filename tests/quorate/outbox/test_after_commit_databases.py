@@ -9,6 +9,8 @@ import pytest
 
 from chaos.live.processes import ROOT
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 SQLALCHEMY = """
 from sqlalchemy import Column, Integer, MetaData, Table, create_engine, make_url, text
 from sqlalchemy.exc import DBAPIError as DatabaseError
@@ -84,6 +86,7 @@ with submitted(app) as jobs:
 """
 
 
+@pytest.mark.in_ci
 @pytest.mark.real
 @pytest.mark.parametrize("framework", ["sqlalchemy", "django"])
 def test_a_job_exists_exactly_if_its_order_does(postgresql: Any, framework: str) -> None:

@@ -199,6 +199,7 @@ app.task("process", kind="process")(pay)
 """
 
 
+@pytest.mark.in_ci
 @pytest.mark.real
 @pytest.mark.parametrize("name", ["audit", ""])
 async def test_a_module_that_finds_no_handler_adds_its_own(
@@ -215,6 +216,7 @@ async def test_a_module_that_finds_no_handler_adds_its_own(
     assert [line for line in written if "paid" in line] == ["paid in a thread", "paid in a process"]
 
 
+@pytest.mark.in_ci
 @pytest.mark.real
 @pytest.mark.parametrize("name", ["audit", ""])
 async def test_a_console_handler_of_such_a_module_prints_each_line_once(

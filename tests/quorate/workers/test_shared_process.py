@@ -126,6 +126,7 @@ async def test_the_child_of_a_task_that_forks_ends_where_the_function_does(
     assert process.returncode == 0
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("ignores", [True, False])
 async def test_a_worker_whose_signals_a_task_has_changed_can_be_stopped(
     observed: ObservedNode, start: StartProcess, ignores: bool
@@ -158,6 +159,7 @@ async def test_a_worker_whose_terminal_is_closed_hands_its_jobs_back(
     assert (observed.status(job_id), observed.releases(job_id)) == ("pending", 1)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("options", [(), ("--restart",)])
 async def test_a_worker_under_nohup_goes_on_when_its_terminal_is_closed(
     observed: ObservedNode, start: StartProcess, options: tuple[str, ...]
@@ -172,6 +174,7 @@ async def test_a_worker_under_nohup_goes_on_when_its_terminal_is_closed(
     assert process.returncode == 0
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("what", ["call", "thread", "exit handler", "hook"])
 async def test_a_worker_exits_whatever_a_task_has_left_behind(
     observed: ObservedNode, start: StartProcess, what: str

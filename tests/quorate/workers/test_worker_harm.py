@@ -153,6 +153,7 @@ async def test_the_watchdog_sends_no_heartbeats_for_a_stopped_worker(
         await ended(worker)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(("name", "payload"), [("blocks", 600), ("searches", 60)])
 async def test_a_coroutine_that_blocks_the_loop_ends_at_its_timeout(
     observed: ObservedNode, start: StartProcess, name: str, payload: Any
@@ -247,6 +248,7 @@ async def test_a_function_that_holds_up_its_worker_beyond_its_timeout_is_named(
     assert f"job {job_id} is beyond its timeout" in await ended(process)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("options", [(), ("--restart",)])
 async def test_commands_end_with_a_worker_that_was_killed(
     observed: ObservedNode, start: StartProcess, tmp_path: Path, options: tuple[str, ...]
