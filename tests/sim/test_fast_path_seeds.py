@@ -13,10 +13,12 @@ from chaos.sim.world import run_seed
 from cluster.machine.reducers.jobs.storage import bulk_fast_paths
 from cluster.machine.state import State
 from cluster.machine.stored.jobs.storage.blocks import Block
+from tests.nightly import size
 
 MINUTES = 0.2
-RUNS = [("jobs", 4), ("flows", 4), ("undo", 1), ("batches", 4), ("clocks", 3), ("splits", 363)]
-RUNS += [("limits", 1)]
+# The first five runs take every fast path.
+RUNS = [("jobs", 4), ("flows", 4), ("undo", 1), ("splits", 363), ("limits", 1)]
+RUNS += [("batches", 4), ("clocks", 3)]
 
 
 def run(world: str, seed: int, way: str = "both") -> Told:
@@ -26,7 +28,7 @@ def run(world: str, seed: int, way: str = "both") -> Told:
 def test_every_fast_path_is_taken_and_none_once_they_are_off(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    runs = [run(world, seed) for world, seed in RUNS]
+    runs = [run(world, seed) for world, seed in RUNS[: size(5, len(RUNS))]]
     # With a node's own thresholds, short runs of jobs are restored as rows.
     monkeypatch.setattr(fast_paths, "THRESHOLDS", ())
     runs.append(run("undo", 5, "on"))

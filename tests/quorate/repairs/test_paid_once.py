@@ -13,7 +13,7 @@ from quorate import Context, NonRetryable, Scheduler, Worker, current
 from quorate.errors import Conflict
 from quorate.testing import local_node, simulated
 from quorate.worker.step_store import WorkerStepStore
-from tests.nightly import first
+from tests.nightly import first, size
 
 
 class Provider:
@@ -145,7 +145,7 @@ async def open_orders(**settings: Any) -> AsyncIterator[Orders]:
 async def test_a_completed_order_is_paid_once(seed: int) -> None:
     rng = Random(seed)
     async with open_orders() as orders:
-        for _ in range(12):
+        for _ in range(size(5, 12)):
             depth = rng.randrange(3)
             parts = [
                 "undo",

@@ -9,7 +9,6 @@ import pytest
 
 from quorate import Context, EndedJob, NonRetryable, current
 from quorate.errors import Conflict
-from quorate.node import Settings
 from quorate.wire.repairs import RepairPreview
 from tests.quorate.durable.shop_releases import Shop, check, open_shop
 
@@ -207,17 +206,18 @@ async def test_a_cancelled_attempt(
 
 
 @pytest.mark.parametrize(("task", "marks"), [("pay", ["key_unknown"]), ("command", [])])
-async def test_a_lost_attempt_is_unknown(shop: Shop, task: str, marks: list[str]) -> None:
-    post = shop.site.client.transport.json
-    payload = {"command": "true"}
-    job = await post("POST", "/v1/jobs", {"name": task, "payload": payload, "max_retries": 0})
-    for _ in range(10):
-        worker = await post("POST", "/v1/workers", {"tasks": [task], "speaks": ["all_reports"]})
-        path = f"/v1/workers/{worker['worker_id']}/poll"
-        if not (await post("POST", path, {"wait": 5}))["jobs"]:
-            break
-        await asyncio.sleep(60 + Settings().worker_return_seconds)
-    view = await shop.jobs.clone(job["job_id"], dry_run=True)
+async def test_a_lost_attempt_is_unknown(task: str, marks: list[str]) -> None:
+    async with open_shop(worker_ttl_seconds=3, worker_return_seconds=1) as shop:
+        post = shop.site.client.transport.json
+        payload = {"command": "true"}
+        job = await post("POST", "/v1/jobs", {"name": task, "payload": payload, "max_retries": 0})
+        for _ in range(10):
+            worker = await post("POST", "/v1/workers", {"tasks": [task], "speaks": ["all_reports"]})
+            path = f"/v1/workers/{worker['worker_id']}/poll"
+            if not (await post("POST", path, {"wait": 5}))["jobs"]:
+                break
+            await asyncio.sleep(10)
+        view = await shop.jobs.clone(job["job_id"], dry_run=True)
     assert (view.status, view.preview.work[0].marks) == ("failed", marks)
 
 

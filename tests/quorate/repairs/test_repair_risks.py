@@ -246,7 +246,7 @@ async def test_a_retried_job_does_not_confirm_the_retry_of_its_workflow(shop: Sh
 
     await shop.site.start(app, release="1")
     job = await sell.submit()
-    await asyncio.sleep(120)
+    await shop.site.until_all_jobs_end()
     assert ((await job.job()).attempt, await job.status(), len(shop.done)) == (2, "failed", 1)
 
 

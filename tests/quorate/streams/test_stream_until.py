@@ -7,6 +7,7 @@ import pytest
 from encrypted_tenant import encrypted_app
 from observed_nodes import ObservedCluster, simulation
 
+from cluster.actors.workers import stream_chunks
 from quorate import (
     Context,
     Gap,
@@ -86,7 +87,7 @@ async def test_early_and_late_readers_of_a_tenant_get_the_same() -> None:
             assert await pieces(job, step="draft", until="draft") == ["a", "b"]
             with pytest.raises(NotFound, match="without a step or call 'darft'"):
                 await pieces(job, until="darft")
-            await asyncio.sleep(600)
+            await asyncio.sleep(stream_chunks.RETENTION_S + 15)
             assert {*await pieces(job, until="draft")} == {Gap()}
 
 

@@ -22,6 +22,7 @@ import pytest
 from quorate import Context, Scheduler
 from quorate.testing import Stuck, simulated
 from quorate.testing.simulation import stall_detection as stalls
+from tests.nightly import size
 
 HOUR_S = 3600
 POOL = ThreadPoolExecutor(2)  # as applications have one, from before the simulation
@@ -192,7 +193,7 @@ async def test_a_wait_for_a_lock_can_take_simulated_hours() -> None:
 
     @app.task(max_retries=0, timeout="9h")
     async def hold() -> int:
-        async with app.lock("db:42", ttl=30, wait="9h"):
+        async with app.lock("db:42", ttl=size(600, 30), wait="9h"):
             await asyncio.sleep(HOUR_S)
         return datetime.now(UTC).hour
 

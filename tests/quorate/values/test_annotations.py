@@ -621,7 +621,7 @@ def draw_type(draw: Any, depth: int) -> tuple[Any, Any]:
     return shapes[draw(st.integers(0, len(shapes) - 1))]
 
 
-@settings(max_examples=size(200, 2_000), derandomize=True, deadline=None)
+@settings(max_examples=size(80, 2_000), derandomize=True, deadline=None)
 @given(data=st.data())
 def test_a_job_gets_what_validate_call_gives(data: st.DataObject) -> None:
     kind, values = draw_type(data.draw, data.draw(st.integers(0, 3)))

@@ -147,7 +147,8 @@ async def test_a_value_keeps_its_types_on_every_route(where: str) -> None:
 async def test_random_values_keep_their_types_on_every_route(where: str) -> None:
     shop = Shop()
     async with serving(shop.app, where):
-        for number, value in enumerate(samples(150)):
+        count = size(30, 150) if where == "stream" else 150
+        for number, value in enumerate(samples(150)[-count:]):
             await check_route(shop, ROUTES[number % len(ROUTES)], value)
 
 

@@ -40,6 +40,8 @@ from pydantic import (
 )
 from value_routes import ROUTES, exact, refused, send
 
+from tests.nightly import size
+
 
 class Colour(StrEnum):
     RED = "red"
@@ -461,7 +463,7 @@ def draw_type(draw: Any, depth: int, erases: bool, in_model: bool = False) -> tu
 
 
 @pytest.mark.parametrize("erases", [False, True])
-@settings(max_examples=400, derandomize=True, deadline=None)
+@settings(max_examples=size(120, 400), derandomize=True, deadline=None)
 @given(data=st.data())
 def test_a_loss_is_reported_exactly_if_the_value_changes(erases: bool, data: st.DataObject) -> None:
     kind, values = draw_type(data.draw, data.draw(st.integers(1, 4)), erases)
