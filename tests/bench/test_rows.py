@@ -21,7 +21,7 @@ from chaos.live.processes import LocalCluster
 from quorate import Client
 from quorate.wire.tenants import Quotas
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600), pytest.mark.usefixtures("forked")]
 
 TINY = Scale(
     name="tiny",
