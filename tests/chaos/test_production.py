@@ -12,7 +12,7 @@ from chaos.live.processes import ROOT
 from chaos.live.production import ledger
 from chaos.live.production.deploys import Deploys
 from chaos.live.production.full import Full
-from chaos.live.production.installation import install
+from chaos.live.production.installation import cache_startup_bytecode, install
 from chaos.live.production.nginx import find_nginx
 from chaos.live.production.sick import SICKNESSES, Sick
 from chaos.live.production.upgrade import Upgrade
@@ -22,12 +22,19 @@ from cluster.actors.health.checks import CHECKS
 from tests.releases import LAST_RELEASE, RELEASES, unpack
 
 NIGHTLY = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
+# With this seed, workers that stream, poll and use processes are all among the replaced ones.
+NINE_DEPLOYS = Deploys(9, inf, busy_processes=0, seed=8)
 
 
-async def faults_of(scenario: Deploys | Full | Sick | Upgrade | Year, folder: Path) -> list[str]:
+async def faults_of(
+    scenario: Deploys | Full | Sick | Upgrade | Year, folder: Path, *, starts_quickly: bool = False
+) -> list[str]:
     try:
         find_nginx()
-        faults = await scenario.run(folder, install(ROOT, folder / "venv"))
+        programs = install(ROOT, folder / "venv")
+        if starts_quickly:
+            cache_startup_bytecode(programs)
+        faults = await scenario.run(folder, programs)
     except NotPossibleError as error:
         pytest.skip(str(error))
     (folder / "faults").write_text("\n".join(faults))
@@ -47,17 +54,19 @@ def folder(request: pytest.FixtureRequest) -> Iterator[Path]:
 @pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize(
-    ("seconds", "seed"),
+    "scenario",
     [
-        pytest.param(60, 1, marks=pytest.mark.timeout(600)),
-        *(pytest.param(1200, seed, marks=NIGHTLY) for seed in (1, 2, 3)),
+        pytest.param(NINE_DEPLOYS, id="short", marks=pytest.mark.timeout(600)),
+        *(
+            pytest.param(Deploys(inf, 1200, seed=n), id=f"seed{n}", marks=NIGHTLY)
+            for n in (1, 2, 3)
+        ),
     ],
 )
 async def test_each_side_effect_happens_once_through_deploys(
-    folder: Path, seconds: int, seed: int
+    folder: Path, scenario: Deploys
 ) -> None:
-    scenario = Deploys(inf, seconds, seed=seed)
-    assert await faults_of(scenario, folder) == []
+    assert await faults_of(scenario, folder, starts_quickly=scenario is NINE_DEPLOYS) == []
     seen = set(ledger.Ledger(folder / "ledger").effects().values())
     assert seen >= {"begin end", "charge ship", "charge refund"}
 

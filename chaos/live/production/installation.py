@@ -23,6 +23,15 @@ def install(checkout: Path, folder: Path) -> Path:
     return programs
 
 
+def cache_startup_bytecode(programs: Path) -> None:
+    """Compiles the modules that processes import at their start. Later imports stay slow."""
+    modules = "cluster.main, quorate.cli.command_line, quorate.cli.processes.worker, shop.web"
+    code = f"import {modules}; from quorate import Client, Worker"
+    folder = programs.parent
+    env = {"SHOP_FOLDER": str(folder)}
+    subprocess.run([programs / "python", "-c", code], cwd=folder, env=env, check=True)
+
+
 def shipped_settings(programs: Path) -> Path:
     """Returns the unchanged `config/production.toml` of the release in this `bin` folder."""
     return programs.with_name("production.toml")
