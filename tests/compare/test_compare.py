@@ -5,6 +5,7 @@ from uuid import uuid4
 
 import pytest
 
+from tests.nightly import size
 from tests.releases import ROOT
 from tests.releases.public_tests import PUBLIC, PUBLIC_MODULES, imported_paths
 
@@ -15,8 +16,9 @@ from .report import report
 from .selection import PROGRAMS, selected_programs
 
 CASE = "mail/newsletter/restart/default"
+MERGES = ["public_tasks/*/*/dlq_merge", "*/*/*/dlq_merge"]  # The second imports every program.
 SAMPLE = [
-    "*/*/*/dlq_merge",
+    *MERGES[: size(1, 2)],
     "arguments/invoices/*/plan",
     "functions/payment_model/history/1",
     "limits/backlogs/fair_queue/default",
