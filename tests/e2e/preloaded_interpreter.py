@@ -14,7 +14,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from types import ModuleType
 
@@ -84,9 +84,10 @@ def without_finalization() -> Iterator[None]:
     except SystemExit as end:
         if isinstance(end.code, int) and threading.active_count() == 1:
             atexit._run_exitfuncs()
-            sys.stdout.flush()
-            sys.stderr.flush()
-            os._exit(end.code)
+            with suppress(OSError, ValueError):  # The usual exit deals with a broken stream.
+                sys.stdout.flush()
+                sys.stderr.flush()
+                os._exit(end.code)
         raise
 
 
