@@ -2,6 +2,8 @@
 
 import functools
 import random
+from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -63,6 +65,7 @@ RARE = (
     "_put_calendar", "_register", "_submit", "send_event", "_cancel",
     *("_submit_linked",) * 2, *("calling",) * 2, *("function",) * 6, *("_assign",) * 2,
 )  # fmt: skip
+BUSY_SNAPSHOT = Path(__file__).with_name("busy.snapshot")
 TRIES = 2_000  # A section that is still empty after this many tries is filled by no move.
 
 
@@ -107,10 +110,9 @@ def add_lingering_lock(state: State) -> None:
     state.tables.locks.put(Lock(row.name, (Holder(row.owner, 1, 0, 0, 1),)))
 
 
-@functools.cache
-def busy() -> bytes:
-    """Returns a snapshot with data in every section, built on first use. A greedy search keeps each
-    random batch that fills at least as many sections as it empties."""
+def search_busy_state() -> bytes:
+    """Returns a snapshot with data in every section. A greedy search keeps each random batch that
+    fills at least as many sections as it empties."""
     rng, every = random.Random(0), range(len(KINDS))
     names = [maker.__name__ for maker in KINDS]
     rare = [names.index(name) for name in RARE]
@@ -165,8 +167,19 @@ def busy() -> bytes:
     raise AssertionError(f"no move in machine_moves.py fills {set(SECTIONS) - filled}")
 
 
-def test_the_busy_state_fills_every_section() -> None:
-    assert {section for section, _ in records(busy())} == set(SECTIONS)
+@functools.cache
+def busy() -> bytes:
+    """Returns the stored result of the search, as today's code writes it."""
+    return dump(snapshot.load([BUSY_SNAPSHOT.read_bytes()]))
+
+
+@pytest.mark.parametrize(
+    "source", [busy, pytest.param(search_busy_state, marks=pytest.mark.nightly)]
+)
+def test_the_busy_state_fills_every_section(source: Callable[[], bytes]) -> None:
+    """After you add a section, store a new state:
+    `PYTHONPATH=. .venv/bin/python tests/machine/test_snapshot.py`."""
+    assert {section for section, _ in records(source())} == set(SECTIONS)
 
 
 @settings(deadline=None, max_examples=50)
@@ -328,3 +341,7 @@ def test_ten_thousand_jobs_survive_with_order_and_counts() -> None:
     invariants.check_invariants(restored)
     assert list(restored.tables.jobs) == list(state.tables.jobs)
     assert dump(restored) == dump(state)
+
+
+if __name__ == "__main__":
+    BUSY_SNAPSHOT.write_bytes(search_busy_state())

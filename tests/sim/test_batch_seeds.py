@@ -6,6 +6,7 @@ from chaos.sim.world import run_seed
 from quorate.executors.batched import Batched
 
 
+@pytest.mark.oracle
 @pytest.mark.parametrize("seed", [1, 3])
 def test_no_item_is_lost_or_done_twice(seed: int) -> None:
     report = run_seed(seed, 0.2, batches=True)

@@ -12,6 +12,8 @@ from cluster.recovery import stored_items
 from tests.nightly import first
 
 
+@pytest.mark.in_ci
+@pytest.mark.oracle
 @pytest.mark.parametrize("seed", first(3, dict.fromkeys([3, 7, 9, *range(1, 1_001)])))
 def test_all_acknowledged_work_is_accounted_for_once(seed: int) -> None:
     report = run_seed(seed, kind=FailoverWorld)

@@ -14,6 +14,7 @@ from cluster.machine.base.feature_levels import OLDEST_SERVED_LEVEL
 from cluster.machine.commands import RaiseLevel
 
 
+@pytest.mark.in_ci
 @pytest.mark.oracle
 @pytest.mark.parametrize(
     "seed", [3, 27, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(28, 128))]
@@ -76,7 +77,7 @@ MUTANTS = {
     ),
 }
 # The seed at which a search begins, if the earlier seeds take long to find the mutant.
-BEGIN = {"the standby does not wait": 4, "the cut is reported too late": 8}
+BEGIN = {"the standby does not wait": 11, "the cut is reported too late": 8}
 
 
 @pytest.mark.in_ci

@@ -57,7 +57,7 @@ def go_on_whatever_the_level(patch: pytest.MonkeyPatch) -> None:
 # Each mutant with its expected failure, and a first seed that finds it quickly.
 MUTANTS: tuple[tuple[Mutant, str, int], ...] = (
     (propose_without_asking, "met AssignRun", 4),
-    (raise_without_asking, f"the level was raised to {NEW} without", 12),
+    (raise_without_asking, f"the level was raised to {NEW} without", 14),
     (go_on_whatever_the_level, "its release knows", 6),
 )
 

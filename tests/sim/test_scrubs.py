@@ -157,6 +157,7 @@ def test_the_next_scrub_waits_for_its_interval_and_a_restart_repeats_none() -> N
         play(story)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("syncs", range(1, 27, 4))
 def test_all_nodes_crash_during_the_scrub(syncs: int) -> None:
     async def story(site: Site) -> None:

@@ -7,6 +7,7 @@ from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from tests import nightly
 
 
+@pytest.mark.oracle
 @pytest.mark.parametrize("seed", nightly.first(2, range(1, 5)))
 def test_no_limit_is_exceeded_and_every_job_ends(seed: int) -> None:
     report = run_seed(seed, 0.5, limits=True)

@@ -12,6 +12,7 @@ from cluster.machine.reducers.cells import directory
 from cluster.machine.reducers.splits import splitting
 
 
+@pytest.mark.in_ci
 @pytest.mark.oracle
 @pytest.mark.parametrize(
     "seed", [7, 345, *(pytest.param(n, marks=pytest.mark.nightly) for n in range(8, 58))]

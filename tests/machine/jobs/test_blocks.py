@@ -130,9 +130,10 @@ def test_golden_logs_and_snapshots_lead_to_the_same_with_blocks(
         for jobs_min in (2, NEVER):
             monkeypatch.setattr(blocks, "BLOCK_JOBS_MIN", jobs_min)
             state = snapshot.load([start])
-            for entry in entries:
+            for number, entry in enumerate(entries, 1):
                 book(state, entry)
-                invariants.check_invariants(state)
+                if number % nightly.size(10, 1) == 0 or number == len(entries):
+                    invariants.check_invariants(state)
             states.append(state)
         assert states[0].digest == states[1].digest
         assert shown(states[0]) == shown(states[1])
