@@ -121,6 +121,7 @@ def fates(seed: int) -> list[Fate | None]:
     return [None, Nothing(), Everything(), *whims]
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_power_loss_at_any_operation_loses_nothing_acknowledged(name: str) -> None:
     earlier, script = SCRIPTS[name]
@@ -192,6 +193,7 @@ DAMAGES: dict[str, Damage] = {
 }
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_damage_at_every_record_boundary_is_refused_or_harmless(damage: str) -> None:
     harmless = refused = 0

@@ -80,6 +80,7 @@ async def proxied(site: Site, caplog: pytest.LogCaptureFixture) -> AsyncIterator
         proxy.fail("dies")
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("fault", FailingProxy.FAULTS)
 async def test_an_unreachable_leader_hands_over_and_blames_nobody(
     proxied: Proxied, fault: str

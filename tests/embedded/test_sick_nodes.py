@@ -100,6 +100,7 @@ async def proxy_readiness(node: Node) -> int:
     return await readiness(node, **{"Quorate-Probe": "proxy"})
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("check", sorted(CHECKS.keys() - {"api_reach", "digest", "leader_contact"}))
 async def test_a_sick_leader_hands_over_and_is_reported(site: Site, check: str) -> None:
     node, other, _ = await three(site)

@@ -186,6 +186,7 @@ def memory_of(state: State) -> float:
     return sum(size.memory for size in run_to_end(measure_state(state)).by_kind.values())
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     "story",
     [

@@ -226,6 +226,7 @@ def raft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RaftState:
     return raft
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("story", STORIES)
 async def test_copies_fill_neither_the_memory_nor_a_snapshot_record(
     story: Story, raft: RaftState

@@ -16,11 +16,13 @@ from cluster.machine.reducers.registry import REDUCERS
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
 def test_scenario(path: Path, rewrite: bool) -> None:
     play(path, rewrite=rewrite)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
 def test_every_step_of_a_scenario_keeps_the_invariants_and_survives_a_snapshot(path: Path) -> None:
     play(path, checks_every_step=True)

@@ -13,6 +13,8 @@ from dispatch_histories import (
 
 pytestmark = pytest.mark.parametrize("has_fast_paths", [True, False])
 
+FIRST_IN_CI = pytest.param(0, marks=pytest.mark.in_ci)  # with and without fast paths
+
 
 def check(seeds: range, has_fast_paths: bool) -> None:
     verdicts = Counter[str]()
@@ -28,12 +30,12 @@ def check(seeds: range, has_fast_paths: bool) -> None:
 
 
 @pytest.mark.oracle
-@pytest.mark.parametrize("first", range(0, 50, 5))
+@pytest.mark.parametrize("first", [FIRST_IN_CI, *range(5, 50, 5)])
 def test_jobs_start_in_an_order_that_the_reference_allows(first: int, has_fast_paths: bool) -> None:
     check(range(first, first + 5), has_fast_paths)
 
 
-@pytest.mark.parametrize("first", range(0, 20, 4))
+@pytest.mark.parametrize("first", [FIRST_IN_CI, *range(4, 20, 4)])
 def test_jobs_get_a_shared_limit_in_the_reference_order(first: int, has_fast_paths: bool) -> None:
     for seed in range(first, first + 4):
         assert run_history(seed, has_fast_paths=has_fast_paths, kind=ContendedHistory)

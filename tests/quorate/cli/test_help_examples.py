@@ -81,6 +81,7 @@ async def busy_node() -> AsyncIterator[str]:
         yield url
 
 
+@pytest.mark.in_ci
 @pytest.mark.usefixtures("project")
 @pytest.mark.parametrize("line", lines_of(*ONE_OFF))
 async def test_an_example_succeeds(line: str, capsys: pytest.CaptureFixture[str]) -> None:

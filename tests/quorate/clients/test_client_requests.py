@@ -740,6 +740,7 @@ def require_request(case: Case, request: str, fields: dict[str, Any], key: str |
     assert key == case.converted.get("idempotency_key", key)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.method)
 async def test_a_call_sends_its_arguments(case: Case) -> None:
     received: list[tuple[str, dict[str, Any], str | None]] = []

@@ -44,6 +44,7 @@ BAD_VALUES: dict[str, tuple[Any, str]] = {
 WRONG_CALLS = MISTAKES | BAD_VALUES
 
 
+@pytest.mark.in_ci
 @PLACES
 @pytest.mark.parametrize("kind", [*BAD_VALUES, "large payload"])
 async def test_a_bad_value_can_be_handled(place: str, kind: str) -> None:
@@ -165,6 +166,7 @@ async def test_gather_and_plain_functions_do_not_hide_a_mistake(place: str) -> N
     assert await ended(place, without_steps) == "WrongCall"
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("kind", [kind for kind in WRONG_CALLS if kind != "wait in a step"])
 async def test_a_mistake_starts_no_undo(kind: str) -> None:
     undone: list[str] = []

@@ -72,6 +72,7 @@ def changed(old: str, *new: str) -> list[str]:
     return [*OLD[:place], *new, *OLD[place + 1 :]]
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     "lines",
     [
@@ -98,6 +99,7 @@ async def test_an_undeclared_change_waits_for_its_version(shop: Shop, lines: lis
     assert (shop.done, await shop.job.status()) == (["charge", "ship"], "completed")
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     ("lines", "more"),
     [

@@ -77,6 +77,7 @@ async def test_a_schedule_goes_on_after_a_failed_run() -> None:
     assert done[:3] == ["alert", "a", "b"]
 
 
+@pytest.mark.in_ci
 @PLACES
 @FORMS
 @pytest.mark.parametrize("how", ["from the error", "from None", "a bug in the handler"])
@@ -113,6 +114,7 @@ async def test_a_translated_error_of_a_step_undoes(place: str, form: str, how: s
         assert (ended, released, attempts) == ("OrderFailed", [7], 1)
 
 
+@pytest.mark.in_ci
 @PLACES
 @FORMS
 @pytest.mark.parametrize("handler", ["raise", "typo", "assert", "raise later"])

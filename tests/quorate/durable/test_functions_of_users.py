@@ -42,6 +42,7 @@ async def test_a_function_may_be_suspended_at_every_wait(function: Function, ret
     assert step.done == once
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("idle", ["jump", "leave"])
 @each
 async def test_a_function_may_be_interrupted_after_every_move(

@@ -109,6 +109,7 @@ async def try_another_card(app: Scheduler) -> Any:
         return "conflict"
 
 
+@pytest.mark.in_ci
 @PLACES
 @pytest.mark.parametrize("case", FREES + KEEPS)
 async def test_the_key_is_free_only_if_no_effect_can_remain(place: str, case: str) -> None:

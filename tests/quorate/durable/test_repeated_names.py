@@ -493,6 +493,7 @@ async def test_common_values_work_in_names(place: str, form: str) -> None:
     assert done == names
 
 
+@pytest.mark.in_ci
 @PLACES
 @FORMS
 @pytest.mark.parametrize("name", ["charge", "", ("ship", None), ("ship", 1.5), "x" * 2000, "wrap"])

@@ -50,6 +50,7 @@ def shop(how: str, refunds: list[Any], *, has_undo: bool = True) -> Any:
     return declare
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("how", ["workflow", "job", "later", "step", "request", "relay"])
 async def test_a_bug_in_submitted_work_refunds_nobody(how: str) -> None:
     refunds: list[Any] = []

@@ -43,6 +43,7 @@ async def start_canary(site: Site, release: str, app: Scheduler) -> None:
     await site.start(app, release=release)
 
 
+@pytest.mark.in_ci
 @ON_EACH_SUBJECT
 @pytest.mark.parametrize(("old", "new"), [(None, 1), (1, None), (4, 2), (2, 4)])
 async def test_the_lower_concurrency_holds_through_a_rollout_and_its_rollback(

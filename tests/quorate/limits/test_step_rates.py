@@ -421,6 +421,7 @@ async def test_a_wait_for_a_token_leaves_its_place_to_other_customers(
     await (await send.submit("small")).result(timeout=1)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     "form", ["timeout", "timeout of a task", "wait_for", "wait_for of a task", "late wait_for"]
 )
@@ -474,6 +475,7 @@ async def test_a_timeout_runs_on_when_the_token_has_come(
     assert (len(provider.times), round(provider.span)) == (2, seconds_left)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("work", ["step", "event", "gather", "wait", "group", "loop", "task"])
 async def test_a_timeout_that_guards_other_work_runs_during_a_wait_for_a_token(
     site: Site, work: str

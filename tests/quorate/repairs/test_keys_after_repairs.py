@@ -58,6 +58,7 @@ ONCE = ("renamed charge pay", "pay")
 TWICE = ("renamed charge pay", "renamed pay bill", "bill")
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     "releases",
     [

@@ -42,6 +42,7 @@ async def until_stored(app: Scheduler, text: str) -> None:
     pytest.fail(f"no job has {text!r}")
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     "way",
     ["submit", "many", "large", "metadata", "workflow", "event", "message", "call", "ask", "again"],
@@ -76,6 +77,7 @@ async def test_a_request_with_the_secret_is_refused(
     assert not [path for path in tmp_path.glob("store/**") if path.is_file()]
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     "way",
     [

@@ -19,6 +19,7 @@ def load(shop: Shop, folder: Path, content: str | bytes, types: Any = None, **op
     return shop.copy.execute("SELECT * FROM orders").fetchall()
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     ("content", "message"),
     [
@@ -69,6 +70,7 @@ def test_numbers_that_would_change_stay_text(
     assert [value for (value,) in found] == (expected or values)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     ("content", "options", "expected"),
     [

@@ -160,6 +160,7 @@ TypeName = Annotated[Any, pydantic.PlainValidator(lambda value: type(value).__na
 PRICE = Decimal("12.50")
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     ("kind", "value"),
     [
@@ -351,6 +352,7 @@ class Bill:
     count: int
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     ("returns", "value", "kind", "advice"),
     [
