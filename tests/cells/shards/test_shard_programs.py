@@ -46,14 +46,15 @@ from quorate.testing.simulation.worker import SimulatedWorker
 from quorate.worker import ResultsUndelivered
 from tests.cells.cell_rig import ADMIN
 from tests.cells.sharded_shop import CUSTOMER, cell_of_job
+from tests.nightly import size
 
 STEPS = 30
 CUSTOMERS = ("ann", "bob", "Zoë", "7", "customer1", "customer2", "customer3", "a/b")
 REQUESTS = ("ship", "ship", "batch", "plain", "deposit", "refer", "move", "move", "link", "clone")
 FAULTS = ("kill_leader", "stop_cell", "deploy", "roll_back")
 MOVES = ("ship", "receipt", "event", "again", "none")
-PATIENCE_S = 300.0
-ROUNDS = 60
+PATIENCE_S = size(60, 300)
+ROUNDS = size(24, 60)
 CHANGE_S = 0.08  # about as long as a change of the map takes
 
 
