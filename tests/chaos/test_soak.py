@@ -57,6 +57,7 @@ def test_constant_usage_is_flat() -> None:
     assert growths[0].minutes == pytest.approx(40, abs=0.1)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     ("column", "level", "leak_per_hour"),
     [

@@ -100,6 +100,7 @@ def test_exemptions_are_of_routes_that_exist() -> None:
     assert set(EXEMPT) <= set(routes("POST"))
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("route", POSTS)
 @pytest.mark.usefixtures("every_way")
 async def test_a_repeated_request_has_its_effect_once(site: Site, route: str) -> None:

@@ -271,6 +271,7 @@ async def share_faults(
     return faults
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize(
     ("section", "filling"), fillings(), ids=[f"{name}: {each.route}" for name, each in fillings()]
 )

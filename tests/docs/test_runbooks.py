@@ -117,6 +117,7 @@ def test_every_runbook_is_linked_from_the_table_of_symptoms() -> None:
     assert [name for name in names if f"(#{name.lower().replace(' ', '-')})" not in table] == []
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_the_commands_of_a_page_parse(page: Path) -> None:
     parser = build_parser()

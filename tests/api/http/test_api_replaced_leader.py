@@ -79,6 +79,7 @@ def replace(old: Api, new: Api) -> None:
         setattr(raft, stale.__name__, stale)
 
 
+@pytest.mark.in_ci
 @pytest.mark.parametrize("row", by_leader(), ids=name_of)
 async def test_no_route_answers_for_a_leader_that_was_replaced(
     nodes: tuple[Api, Api], row: Endpoint
