@@ -16,8 +16,8 @@ import pytest
 from tests.lanes import is_real
 from tests.lanes.costs import case_of, function_of, read_costs
 
-QUICK_BUDGET_MS = 40
-CI_BUDGET_MS = 1_000
+QUICK_BUDGET_MS = 80
+CI_BUDGET_MS = 300
 
 type Cases = list[pytest.Item]
 type Recorded = dict[pytest.Item, int]
