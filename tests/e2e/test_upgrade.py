@@ -3,6 +3,7 @@
 import asyncio
 import json
 import secrets
+import subprocess
 import sys
 from asyncio.subprocess import Process
 from collections import Counter
@@ -17,12 +18,14 @@ from chaos.live.processes import NODE, ROOT, Child, LocalCluster, NodeChild, loo
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
 from quorate import Client, Conflict
 from tests.e2e.conftest import FLAGS, QUICK_FAILOVER, quorate
+from tests.nightly import size
 from tests.releases import LAST_RELEASE, RELEASES, unpack
 
 pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(600)]
 
 APP = "tests.e2e.upgraded_tasks"
 EFFECTS = ("mail", "charge", "ship")
+ORDERS_PER_SECOND = size(3, 10)  # of each customer
 READY_S = 90.0  # A start is mostly imports, and test machines are busy.
 STOPPED_UPGRADE = "stop every node, standby and cell"
 
@@ -43,7 +46,10 @@ async def launch_from(
 
 
 def source_of(release: str, folder: Path) -> Path:
-    return unpack(RELEASES[release], folder / release, "node.py", "cluster", "quorate")
+    source = unpack(RELEASES[release], folder / release, "node.py", "cluster", "quorate")
+    # Otherwise three nodes would compile the same modules at the same time.
+    subprocess.run([sys.executable, "-c", "import cluster.main"], cwd=source, check=True)
+    return source
 
 
 async def restart(node: NodeChild, source: Path) -> None:
@@ -153,7 +159,8 @@ class Site:
             name = f"{label}-{cell.folder.name}"
             worker = ["-m", "quorate", "worker", f"{APP}:app", "--slots=50", f"--release={label}"]
             workers.append(await self._run(f"worker-{name}", worker, source, env))
-            self.customers.append(await self._run(name, ["-m", APP, name], source, env))
+            customer = ["-m", APP, name, str(ORDERS_PER_SECOND)]
+            self.customers.append(await self._run(name, customer, source, env))
         return workers
 
     async def _run(self, name: str, words: list[str], source: Path, env: dict[str, str]) -> Child:
@@ -168,12 +175,12 @@ class Site:
         return path.read_text().split("\n")[:-1] if path.exists() else []
 
     async def take_orders(self) -> None:
-        """Returns once each customer has placed ten further orders."""
+        """Returns once each customer has placed further orders for a second."""
         before = self._orders_by_customer()
 
         async def are_placed() -> bool:
-            now = self._orders_by_customer()
-            return all(now[each.name] >= before[each.name] + 10 for each in self.customers)
+            placed = self._orders_by_customer() - before
+            return all(placed[each.name] >= ORDERS_PER_SECOND for each in self.customers)
 
         await self.home.until(are_placed, "orders of all customers", READY_S)
 

@@ -12,7 +12,6 @@ from pathlib import Path
 from quorate import Context, Scheduler
 
 FOLDER = Path(os.environ.get("E2E_FOLDER", ""))
-PAUSE_S = 0.1
 
 app = Scheduler(name="shop", retry_seconds=60)
 
@@ -36,16 +35,16 @@ async def checkout(order: str, ctx: Context) -> None:
     await ctx.run("ship", record, "effects", f"ship {order}")
 
 
-async def submit_orders(customer: str) -> None:
+async def submit_orders(customer: str, per_second: int) -> None:
     for number in count():
         if (FOLDER / "stop").exists():
             break
         order = f"{customer}-{number}"
         await asyncio.gather(mail.submit(order), checkout.submit(order, locks=[order]))
         record("orders", order)
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(1 / per_second)
     await app.close()
 
 
 if __name__ == "__main__":
-    asyncio.run(submit_orders(sys.argv[1]))
+    asyncio.run(submit_orders(sys.argv[1], int(sys.argv[2])))
