@@ -31,5 +31,10 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
+      - uses: actions/cache@v5
+        with:
+          path: .mypy_cache
+          key: mypy-${{ github.sha }}
+          restore-keys: mypy-
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run

@@ -16,8 +16,6 @@ from bench.breadth.subjects.jobs import expect_doubles
 from bench.breadth.workload import Interface, Run, Setup, workload
 from quorate.wire.oidc_issuers import Grant, SignOn
 
-# The release with bearer tokens has also added this method, and no Python name for tokens.
-
 
 @asynccontextmanager
 async def _issuer(run: Run, sdk: Sdk) -> AsyncIterator[Callable[[int], str]]:

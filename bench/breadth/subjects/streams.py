@@ -74,7 +74,6 @@ async def draft_and_review(count: int, ctx: Context) -> None:
     await ctx.run("review", generate)
 
 
-# `until` came together with `ctx.submit`.
 @workload("streams.until", "piece", COUNTS, (*SDK, Interface.KIT))
 async def until_step(run: Run, sdk: Sdk) -> None:
     read = []

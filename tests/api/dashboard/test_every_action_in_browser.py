@@ -217,8 +217,15 @@ def prompt_notifications(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(question_notifier, "CHECK_INTERVAL_S", 0.2)
 
 
-@pytest.mark.in_ci
-@pytest.mark.parametrize("mishap", ["double click", "lost response", "new leader", "slow network"])
+@pytest.mark.parametrize(
+    "mishap",
+    [
+        "double click",
+        pytest.param("lost response", marks=pytest.mark.in_ci),
+        "new leader",
+        "slow network",
+    ],
+)
 async def test_every_action_takes_effect_once(tmp_path: Path, mishap: Mishap) -> None:
     routes = [*CASES]
     if mishap == "new leader":
