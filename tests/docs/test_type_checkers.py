@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.nightly import first
+
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 ROOT = Path(__file__).parents[2]
@@ -27,6 +29,14 @@ send_receipt.submit_sync("7")  # wrong
 send_receipt.submit_sync(7, kee="a")  # wrong
 with_context.submit_sync(7, kee="a")  # wrong
 number: int = send_receipt.submit_sync(7).result()  # wrong
+"""
+MYPY_CONFIG = """
+[mypy]
+follow_imports = {libraries}
+cache_dir = /dev/null
+
+[mypy-quorate.*,cluster.*]
+follow_imports = normal
 """
 
 
@@ -83,7 +93,10 @@ def test_pyright_flags_exactly_the_mistakes(project: Path) -> None:
     assert flagged == wrong_lines(project)
 
 
-def test_mypy_flags_exactly_the_mistakes(project: Path) -> None:
+@pytest.mark.parametrize("libraries", first(1, ["skip", "normal"]))
+def test_mypy_flags_exactly_the_mistakes(project: Path, libraries: str) -> None:
+    """Most of mypy's time goes into the source of the libraries that Quorate imports."""
+    (project / "mypy.ini").write_text(MYPY_CONFIG.format(libraries=libraries), encoding="utf-8")
     report = output_of(project, sys.executable, "-m", "mypy", "--strict", ".")
     flagged = {(name, int(line)) for name, line in re.findall(r"(?m)^(\S+):(\d+): error", report)}
     assert flagged == wrong_lines(project), report
