@@ -6,6 +6,7 @@ Dates, `12:30` and `=` are strings in both. Otherwise, each kind of file keeps i
     no, on            a string                       a boolean
     0644              a string                       an octal number
     a duplicate key   an error                       the last value wins
+    {a:[1]}           a mapping with a list          an error
 """
 
 import re
@@ -59,17 +60,20 @@ def read_yaml(text: str, *, as_kubectl: bool = False) -> list[Any]:
 
 @cache
 def _loader(as_kubectl: bool) -> Any:
-    from yaml import CSafeLoader, ScalarNode
+    from yaml import CSafeLoader, SafeLoader, ScalarNode
     from yaml.composer import Composer
 
-    class Loader(Composer, CSafeLoader):  # type: ignore[misc]
-        """Parses with libyaml, which accepts tabs between tokens. The tree is built in Python,
-        so that duplicate keys are found before merges add further keys."""
+    class LibyamlLoader(Composer, CSafeLoader):  # type: ignore[misc]
+        """Accepts the same syntax as kubectl. The tree is built in Python, where deep nesting
+        raises an exception instead of overflowing the stack."""
 
         def __init__(self, text: str) -> None:
             CSafeLoader.__init__(self, text)
             Composer.__init__(self)
 
+    base: Any = LibyamlLoader if as_kubectl else SafeLoader
+
+    class Loader(base):  # type: ignore[misc]
         def resolve(self, kind: Any, value: Any, implicit: Any) -> Any:
             is_plain_scalar = kind is ScalarNode and implicit[0]
             if is_plain_scalar and not as_kubectl:

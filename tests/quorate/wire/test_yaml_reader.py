@@ -53,15 +53,28 @@ def test_a_key_overrides_a_merged_key(as_kubectl: bool) -> None:
     assert document["outer"]["b"] == document["c"] == {"x": 2, "z": 1}
 
 
-@both_kinds
-def test_tabs_may_separate_tokens(as_kubectl: bool) -> None:
+def test_tabs_may_separate_tokens_for_kubectl() -> None:
     text = "a:\tb\t# comment\nc: d\te\t\n"
-    assert read_yaml(text, as_kubectl=as_kubectl) == [{"a": "b", "c": "d\te"}]
+    assert read_yaml(text, as_kubectl=True) == [{"a": "b", "c": "d\te"}]
 
 
-def test_an_indentation_with_tabs_is_named() -> None:
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("|\n  \tQ1\n  a\t1\n", "\tQ1\na\t1\n"),
+        ("{default:, type: any}", {"default": None, "type": "any"}),
+        ("{choices:[x, y]}", {"choices": ["x", "y"]}),
+        ("{c:{$param: c}}", {"c": {"$param": "c"}}),
+    ],
+)
+def test_quorates_own_files_may_have_what_libyaml_refuses(text: str, value: Any) -> None:
+    assert read_yaml(f"a: {text}") == [{"a": value}]
+
+
+@both_kinds
+def test_an_indentation_with_tabs_is_named(as_kubectl: bool) -> None:
     with pytest.raises(InvalidYaml, match="indent with spaces"):
-        read_yaml("a:\n\tb: 1")
+        read_yaml("a:\n\tb: 1", as_kubectl=as_kubectl)
 
 
 def test_the_mappings_of_several_documents_know_their_lines() -> None:
