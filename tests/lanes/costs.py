@@ -154,6 +154,8 @@ class CostRecorder:
                     del record[deleted]
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+            session.exitstatus = pytest.ExitCode.OK  # Every case of this part has a record.
         config = session.config
         file = config.rootpath / COSTS
         with file.open() as lock:

@@ -74,7 +74,7 @@ def write_project(folder: Path, source: str, costs: dict[str, dict[str, int]]) -
     (folder / COSTS).write_text(format_costs(costs))
 
 
-def run_pytest(folder: Path, *options: str) -> str:
+def run_pytest(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
     plugins = [f"-ptests.lanes.{name}" for name in ("costs", "plugin", "selection")]
     return subprocess.run(
         [sys.executable, "-P", "-m", "pytest", "-q", *plugins, *options],
@@ -83,7 +83,7 @@ def run_pytest(folder: Path, *options: str) -> str:
         capture_output=True,
         text=True,
         check=False,
-    ).stdout
+    )
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +104,7 @@ def chosen(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
     write_project(folder, "\n".join(lines), costs)
 
     def collect(choice: str) -> set[str]:
-        output = run_pytest(folder, "--collect-only", *f"--cases={choice}".split())
+        output = run_pytest(folder, "--collect-only", *f"--cases={choice}".split()).stdout
         return set(re.findall(r"(?m)^test_sample.py::test_(\S+)$", output))
 
     return {choice: collect(choice) for choice in ("quick", "ci", "ci --without-quick", "new")}
@@ -159,10 +159,15 @@ def test_records_include_children_and_shares_and_lose_what_was_deleted(tmp_path:
         "test_sample.py::test_shares": {checksum("deleted"): 5},
     }
     write_project(tmp_path, MEASURED, earlier)
-    assert "1 failed, 4 passed, 1 skipped" in run_pytest(tmp_path, "--record-costs")
+    assert "1 failed, 4 passed, 1 skipped" in run_pytest(tmp_path, "--record-costs").stdout
     child, shares = (tmp_path / COSTS).read_text().splitlines()
     assert child.startswith("test_sample.py::test_child 0=")
     assert int(child.partition("=")[2]) >= 250
     recorded = dict(each.split("=") for each in shares.split()[1:])
     assert recorded.keys() == {checksum(number) for number in range(3)}
     assert min(map(int, recorded.values())) >= 100
+
+
+def test_recording_succeeds_if_no_case_is_new(tmp_path: Path) -> None:
+    write_project(tmp_path, "def test_known(): ...", {"test_sample.py::test_known": {"0": 5}})
+    assert run_pytest(tmp_path, "--cases=new", "--record-costs").returncode == 0
