@@ -128,9 +128,10 @@ def test_make_test_runs_what_fits_and_a_sample_of_each_oracle(chosen: dict[str, 
 def test_ci_runs_a_case_of_every_function_that_needs_no_program(
     chosen: dict[str, set[str]],
 ) -> None:
-    whole = ["cheap", "half_of_quick", "counting", "regressions", "real", "browser_core"]
+    whole = ["cheap", "counting", "regressions", "real", "browser_core"]
     assert counts(chosen["ci"]) == {
         **dict.fromkeys([*whole, "unrecorded"], CASE_COUNT),
+        "half_of_quick": min(CI_BUDGET_MS // (QUICK_BUDGET_MS // 2), CASE_COUNT),
         "third_of_ci": 3,
         "costly": 1,
         "oracle": 1,
