@@ -12,6 +12,7 @@ from chaos.live.processes import ROOT
 from quorate import Scheduler
 from quorate.testing import eager
 from tests.nightly import first
+from tests.own_process import in_own_process
 
 PROGRAM = """
 import asyncio, aiohttp, cluster
@@ -90,7 +91,9 @@ def test_the_node_does_not_use_up_other_mocks(target: str) -> None:
 
 
 @pytest.mark.real
+@in_own_process
 def test_a_mock_of_asyncio_sleep_does_not_reach_the_renewal_of_a_lock() -> None:
+    """The mock would also count the sleeps of clients that earlier tests have left in threads."""
     app = Scheduler("http://127.0.0.1:1", name="shop")
 
     @app.task(name="locked")
